@@ -25,6 +25,7 @@ from sparkdl.data.tabular.column_types import (
     SparseVector,
     Text,
     Time,
+    Words,
 )
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
@@ -75,6 +76,7 @@ __all__ = [
     "Tensor",
     "Text",
     "Time",
+    "Words",
     "augment",
     "features_to_array",
     "read_path",

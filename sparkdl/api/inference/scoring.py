@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, Words, features_to_array, resolve_column_storage
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
@@ -173,6 +173,7 @@ class Scorer:
             feature.column.name: position
             for feature, position in encoder.iter_slices()
             if feature.index_vocabulary is not None and not has_amounts(feature.column)
+            if not isinstance(feature.column.kind, Words)  # new words are normal
             if not feature.column.origin or feature.column.name.endswith(AFFIX)
         }
 

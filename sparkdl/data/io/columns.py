@@ -134,7 +134,8 @@ def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: Inva
     """Read a column of numeric lists, reporting nulls and wrong lengths."""
     arr = _cast_to_plain_lists(values)
     if field.pads and field.shape:
-        arr = pad_lists(field.name, arr, field.shape[: field.depth] if field.depth > 1 else (math.prod(field.shape),))
+        shape = field.shape[: field.depth] if field.depth > 1 else (math.prod(field.shape),)
+        arr = pad_lists(field.name, arr, shape, problems)
     if field.depth > 1:
         return _read_nested_lists(field, values, arr, problems)
     null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())

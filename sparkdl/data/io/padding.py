@@ -10,22 +10,14 @@ import pyarrow as pa
 
 from sparkdl._typing import Shape
 from sparkdl.data.io.arrow import map_leaf_types
-from sparkdl.data.io.warnings import get_reader_logger
-
-log = get_reader_logger(__name__)
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 
 
-def pad_lists(name: str, lists: pa.ListArray, shape: Shape) -> pa.ListArray:
+def pad_lists(name: str, lists: pa.ListArray, shape: Shape, problems: InvalidRowCollector) -> pa.ListArray:
     """Give each list of the column `name` its last `shape[0]` steps, with zeros before a shorter list. Nulls stay."""
     length, *step_shape = shape
     offsets = lists.offsets.to_numpy().astype(np.int64)
-    if np.diff(offsets).max(initial=0) > length:
-        log.warning(
-            "column %r has lists of more than %d steps, and the model ignores their earlier steps. To read more, train "
-            "with a longer data.shape and data.pad = true",
-            name,
-            length,
-        )
+    problems.count_truncated(name, np.diff(offsets), length, "last", "data.shape")
     steps = lists.values.slice(offsets[0], offsets[-1] - offsets[0])
     offsets -= offsets[0]
     zeros = pa.array([np.zeros(step_shape).tolist()], map_leaf_types(steps.type, lambda _: pa.float64()))

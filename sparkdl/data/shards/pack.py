@@ -164,6 +164,7 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
     text = format_row_errors(stats, packing)
     if text is not None:
         raise DataError(text)
+    stats.warn_of_truncated_lists()
     x = x[~problems.bad] if problems.bad.any() else x
     if field.kind == "table":
         return x, ~problems.bad
@@ -185,6 +186,7 @@ def labeled_batch_to_arrays(
         return labeled_batch_to_arrays(batch, replace(packing, _corrections=corrections), start)
     if text := format_row_errors(packer.stats, packing):
         raise DataError(text)
+    packer.stats.warn_of_truncated_lists()
     if packed is None:
         return None
     return ValidatedLabeledRows(shard_batch_to_arrays(packed[0]), packed[0].column("h").to_numpy(), packer.usable)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
+from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.stats.invalid_rows import (
@@ -31,6 +33,8 @@ from sparkdl.data.text_labels import NOT_A_NUMBER
 from sparkdl.limits import MAX_CLASSES
 
 __all__ = ["MAX_LABELS", "DatasetStats", "StatisticsInputBatch", "describe_invalid_rows", "format_row_errors"]
+
+log = get_reader_logger(__name__)
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
@@ -64,6 +68,7 @@ class DatasetStats:
         weighed: Number of training rows with positive weight.
         found: Problems by column and reason.
         sizes: Row counts by sample shape, if no shape was declared.
+        truncated: Number of rows whose list was cut, by the message that describes the cut.
         shapes: The (feature shape, target shape) pairs seen.
         labels: Number of positive-weight training rows per label, or None beyond MAX_LABELS labels.
         moments: Moments of array features.
@@ -78,6 +83,7 @@ class DatasetStats:
         self.rows = self.dropped = self.weighed = 0
         self.found: Found = {}
         self.sizes: Sizes = {}
+        self.truncated = Counter[str]()
         self.shapes: set[tuple[Shape, Shape]] = set()
         self.labels: dict[Any, int] | None = {}
         self.moments: Moments | None = None
@@ -93,6 +99,12 @@ class DatasetStats:
         self.dropped += int(findings.bad.sum())
         merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
+        self.truncated.update(findings.truncated)
+
+    def warn_of_truncated_lists(self) -> None:
+        """Log a warning for each column whose lists were cut."""
+        for message, rows in self.truncated.items():
+            log.warning("In %s of %s rows, %s", f"{rows:,}", f"{self.rows:,}", message)
 
     def update_from_batch(
         self, packing: RowStorageSpec, rows: StatisticsInputBatch, train_mask: Array, sign: int = 1
@@ -189,6 +201,7 @@ class DatasetStats:
         self.weighed += other.weighed
         merge_invalid_row_counts(self.found, other.found)
         self._merge_sample_shape_counts(other.sizes)
+        self.truncated.update(other.truncated)
         self._update_group_key_hash_range(*other.split_extent)
         self.shapes |= other.shapes
         self._merge_label_counts(other.labels)
@@ -217,6 +230,7 @@ class DatasetStats:
                 "split_extent": self.split_extent,
                 "found": [[*key, *finding] for key, finding in self.found.items()],
                 "sizes": [[*key, *finding] for key, finding in self.sizes.items()],
+                "truncated": self.truncated,
                 "shapes": sorted(self.shapes),
                 "labels": None if self.labels is None else sorted(self.labels.items()),
                 "label_stats": self._label_stats.to_json(),
@@ -235,6 +249,7 @@ class DatasetStats:
         new._update_group_key_hash_range(*data["split_extent"])
         new.found = {(column, reason): InvalidRowSummary(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): InvalidRowSummary(*rest) for column, shape, *rest in data["sizes"]}
+        new.truncated.update(data.get("truncated", {}))
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new._label_stats = LabelStats.from_json(data["label_stats"])

@@ -76,6 +76,7 @@ def build_data_info(
         raise InvalidRowsError(text, spec=spec, shape=max(sizes, key=sizes.__getitem__, default=None))
     _check_labels_and_split(stats, packing, labels, _can_reread)
     refused = _summarize_invalid_rows(stats, packing)
+    stats.warn_of_truncated_lists()
     shape, target_shape = next(iter(stats.shapes))
     train = tuple(handle.train.rows for handle in handles)
     valid = tuple(handle.valid.rows for handle in handles)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
 
@@ -64,12 +65,14 @@ class InvalidRowCollector:
         bad: Mask (N,) of the unusable rows.
         found: Problems by column and reason.
         sizes: Row counts by sample shape. If no shape was declared, only the whole dataset shows which is right.
+        truncated: Number of rows whose list was cut, by the message that describes the cut.
     """
 
     def __init__(self, rows: int, place: int = 0, start: int = 0, *, positions: Array | None = None) -> None:
         self.bad = np.zeros(rows, bool)
         self.found: Found = {}
         self.sizes: Sizes = {}
+        self.truncated = Counter[str]()
         self._partition, self._start = place, start
         self._positions = positions
 
@@ -93,6 +96,12 @@ class InvalidRowCollector:
         excerpt = excerpt if len(excerpt) <= limit else excerpt[: limit - 3] + "..."
         finding = InvalidRowSummary(len(rows), *self._locate(int(rows[0])), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})
+
+    def count_truncated(self, column: str, lengths: Array, limit: int, kept_end: str, setting: str) -> None:
+        """Count the lists whose `lengths` exceed `limit`. Their rows stay valid, with the "first" or "last" items."""
+        if rows := int(np.count_nonzero(lengths > limit)):
+            cut = f"column {column!r} is truncated to its {kept_end} {limit:,} items"
+            self.truncated[f"{cut}. To read more, raise {setting} and train a new model."] += rows
 
     def count_sample_lengths(self, column: str, lengths: Array, rows: Array) -> None:
         """Count how many rows have each array length, to report inconsistent shapes. `rows` must be sorted."""

@@ -11,7 +11,7 @@ import pyarrow as pa
 from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.kinds.categories import Categories, Category
+from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
@@ -32,6 +32,7 @@ __all__ = [
     "SparseVector",
     "Text",
     "Time",
+    "Words",
     "has_same_encoding",
     "infer_column_kind",
     "kind_from_json",
@@ -44,6 +45,7 @@ KINDS: dict[str, type[Kind]] = {
     "number": Number,
     "category": Category,
     "categories": Categories,
+    "words": Words,
     "sequence": Sequence,
     "time": Time,
     "text": Text,
@@ -63,8 +65,9 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":
         del values["scale"]
-    if values.get("prompt", "") is None:
-        del values["prompt"]
+    for key in ("prompt", "padding"):
+        if values.get(key, "") is None:
+            del values[key]
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 
 

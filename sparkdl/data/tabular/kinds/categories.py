@@ -1,4 +1,4 @@
-"""The column kinds of categories and of lists of categories."""
+"""The column kinds of categories, lists of categories and sentences."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from sparkdl.data.tabular._decimals import respell_numbers
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
+from sparkdl.data.text.words import split_sentences
 from sparkdl.errors import DataError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.inputs import Input
 from sparkdl.limits import MAX_CATEGORY_BYTES
 
 MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
+MAX_WORD_LENGTH = 100  # characters that identify a word, so that a pasted blob does not make its row invalid
 INEXACT = "not exact as a float; name the column in data.text"
 
 
@@ -138,18 +140,61 @@ class Categories(Category):
 
     Args:
         length: Number of leading elements to keep. Shorter lists are padded with index 0. Required.
+        padding: The id with which the lists are already padded, such as 0 or -100. It is dropped wherever it occurs.
     """
 
     length: int = field(default=0, metadata=NATURAL)
+    padding: int | None = field(default=None, kw_only=True)
 
     noun = "list"
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Any:
-        coded, row, position, _ = base.read_list_elements(super().read, column, values, missing, problems)
+        coded, row, position, lengths = base.read_list_elements(super().read, column, values, missing, problems)
+        which = coded.which
+        if self.padding is not None:
+            is_padding = pc.equal(coded.values.cast(pa.string()), str(self.padding))
+            is_token = ~np.isin(which, np.flatnonzero(is_padding))
+            row = row[is_token]
+            which = which[is_token]
+            position = np.arange(len(row)) - np.searchsorted(row, row)
+            lengths = np.bincount(row)
+        problems.count_truncated(column.name, lengths, self.length, "first", "its length in data.columns")
         kept = position < self.length
         index = np.full((len(values), self.length), -1)
-        index[row[kept], position[kept]] = coded.which[kept]
+        index[row[kept], position[kept]] = which[kept]
         return base.EncodedCategories(coded.values, index)
+
+
+@dataclass(frozen=True)
+class Words(Categories):
+    """A sentence as the list of its lowercase words and punctuation. Also takes the arguments of `Categories`.
+
+    Scripts without spaces, such as Chinese and Thai, are split into characters.
+
+    Args:
+        min_count: Words that occur less often are treated as unseen, which trains the embedding of new words.
+    """
+
+    min_count: int = field(default=2, metadata=COUNT)
+
+    drift_group = "others"
+    noun = "string"
+
+    def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
+        if pa.types.is_null(arrow_type) or pa.types.is_floating(arrow_type):  # pandas types an empty column as float64
+            return super().resolve_column(name, arrow_type)
+        if not (is_text(arrow_type) or fits_int64(arrow_type)):
+            raise base.build_type_error(name, arrow_type, "strings")
+        return replace(super().resolve_column(name, pa.list_(pa.string())), arrow_type=arrow_type)
+
+    def choose_role(self, trained: ColumnSource | None) -> base.Role:
+        return "text"
+
+    def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Any:
+        # A marker such as "null" stands for a whole string, and is an ordinary word within one.
+        lists = split_sentences(trim_and_mask_missing(values.cast(pa.string()), missing))
+        words = pc.utf8_slice_codeunits(lists.values, 0, MAX_WORD_LENGTH)
+        return super().read(column, pa.LargeListArray.from_arrays(lists.offsets, words), (), problems)
 
 
 @dataclass(frozen=True, eq=False)

@@ -369,6 +369,7 @@ class Sequence(Kind):
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
         numbers, row, position, lengths = base.read_list_elements(base.read_floats, column, values, missing, problems)
+        problems.count_truncated(column.name, lengths, self.length, "last", "its length in data.columns")
         position += self.length - lengths[row]
         x = np.full((len(values), self.length), np.nan)
         x[row[position >= 0], position[position >= 0]] = numbers[position >= 0]

@@ -15,6 +15,7 @@ from sparkdl import DataSpec
 from sparkdl.apps.images.invariance import choose_augmentations
 from sparkdl.data import Flip, RandomCrop
 from sparkdl.data.io.padding import pad_lists
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import ConfigError
 from sparkdl.tuning import ensemble
 
@@ -114,10 +115,11 @@ def test_padded_series_are_centered_without_their_padding(tmp_path):
     np.testing.assert_allclose(found, model.predict(x[:6]), atol=1e-4)
 
 
-def test_padding_keeps_nulls_and_warns_of_lost_steps(caplog):
+def test_padding_keeps_nulls_and_counts_the_cut_rows():
     lists = pa.array([[9], [1], None, [], [2, 3, 4], [None, 5]])[1:]
-    assert pad_lists("x", lists, (2,)).to_pylist() == [[0, 1], None, [0, 0], [3, 4], [None, 5]]
-    assert "more than 2 steps" in caplog.text
+    problems = InvalidRowCollector(len(lists))
+    assert pad_lists("x", lists, (2,), problems).to_pylist() == [[0, 1], None, [0, 0], [3, 4], [None, 5]]
+    assert list(problems.truncated.values()) == [1]
 
 
 @pytest.mark.long
