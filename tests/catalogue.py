@@ -447,6 +447,7 @@ LAYERS = [
         "feature_tokens-categories", nn.FeatureTokens(_COLUMNS[1:2], 3, nn.Ones()), (1,), _indices, discrete=True
     ),
     LayerCase("list_tokens", nn.ListTokens(_BASKET, 3), (4,), _indices, discrete=True),
+    LayerCase("mark_steps", nn.MarkSteps(), _SEQUENCE),
     LayerCase("list_tokens-steps", nn.ListTokens(_PAST, 3), (8,), _steps, discrete=True),
     LayerCase("simple_rnn", nn.SimpleRNN(3), _SEQUENCE),
     LayerCase("simple_rnn-sequences", nn.SimpleRNN(3, return_sequences=True, bias=False), _SEQUENCE),

@@ -95,6 +95,7 @@ class NetworkDefaults(NamedTuple):
         max_shrunk_rows: Up to this many training rows, the outputs shrink as far as held-out rows demand.
         speeds_short_fits: Whether a rate that is lowered for few rows rises again with fewer epochs.
         adapts_to_vectors: Whether the width of a vector and the kind of label decide how few rows are few.
+        skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
     """
 
     is_default: bool = False
@@ -119,6 +120,7 @@ class NetworkDefaults(NamedTuple):
     max_shrunk_rows: int = 0
     speeds_short_fits: bool = False
     adapts_to_vectors: bool = False
+    skips_padding: bool = False
 
 
 NETWORKS = VersionTable(
@@ -128,6 +130,7 @@ NETWORKS = VersionTable(
         9: {
             "adapts_to_vectors": True,
             "max_shrunk_rows": 4000,
+            "skips_padding": True,
             "speeds_short_fits": True,
         },
     },

@@ -87,7 +87,7 @@ from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
 from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
 from sparkdl.nn.layers.tabular import TableEmbedding
-from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens
+from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
 from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
@@ -196,6 +196,7 @@ __all__ = [
     "LogSigmoid",
     "LogSoftmax",
     "Loss",
+    "MarkSteps",
     "MaxPool1D",
     "MaxPool2D",
     "MaxPool3D",

@@ -149,6 +149,7 @@ LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
     tabular.TableEmbedding,
     tokens.FeatureTokens,
     tokens.ListTokens,
+    tokens.MarkSteps,
     transformer.TransformerBlock,
     conv3d.AvgPool3D,
     conv3d.Conv3D,

@@ -12,6 +12,7 @@ from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import (
+    Embedding,
     FunctionLoss,
     Graph,
     Layer,
@@ -87,6 +88,7 @@ def build_network(net: Any, info: DataInfo, outputs: int) -> Layer:
     if (
         not isinstance(shape, Inputs)
         or isinstance(first, TableEmbedding)
+        or (isinstance(first, Embedding) and [first.size] == [part.size for part in shape.parts])
         or (isinstance(first, Graph) and first.inputs)
     ):
         return inputs.adapt_network(built, info)

@@ -8,17 +8,19 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
+from sparkdl.fields import check_fields
 from sparkdl.nn._memo import memoize
 from sparkdl.nn.containers.fusion import NEW_OUTPUT_LAYERS, fuse_convolutions_with_pooling, fuse_layers
+from sparkdl.nn.containers.trimming import TrimmingChain
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, needs_gradient, zero_untouched_gradients
 from sparkdl.nn.imported import use_imported_values
@@ -192,6 +194,9 @@ class Sequential(Container):
 
     Args:
         layers: A list of layers. An empty list is the identity.
+        trim: Where the sequences (N, T, ...) are padded with zeros: at the "start", or at "both" ends. Rows of similar
+            length then run together, without their common padding. The layers must mask that padding, treat rows
+            independently and remove the time axis, so that the result stays the same up to rounding.
 
     Example:
         >>> from sparkdl import nn
@@ -201,6 +206,7 @@ class Sequential(Container):
     """
 
     layers: Sequence[Layer]
+    trim: Literal["none", "start", "both"] = field(default="none", kw_only=True, repr=False)
 
     if not TYPE_CHECKING:
 
@@ -214,6 +220,8 @@ class Sequential(Container):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", _validate_layers(self, self.layers))
+        if self.trim != "none":
+            check_fields(self)
 
     def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         shape = in_shape
@@ -228,15 +236,19 @@ class Sequential(Container):
         return shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        return self.fused_layers.forward(p, x, ctx)
+        return self._chain.forward(p, x, ctx)
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.fused_layers.backward(p, cache, dy, g, ctx)
+        return self._chain.backward(p, cache, dy, g, ctx)
 
     @cached_property
     def fused_layers(self) -> FusedLayerChain:
         """The `FusedLayerChain` that runs the layers, with pairs such as BatchNorm and ReLU fused for speed."""
         return FusedLayerChain(assign_layer_names(self.layers))
+
+    @cached_property
+    def _chain(self) -> FusedLayerChain | TrimmingChain:
+        return self.fused_layers if self.trim == "none" else TrimmingChain(self.fused_layers, self.trim == "both")
 
 
 @dataclass(frozen=True)

@@ -203,21 +203,25 @@ class PositionalEncoding(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"P": ParamSpec(self.out_shape(in_shape), self.init)} if self.learned else {}
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array | None]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array | None, slice]]:
         check_sequence_shape("PositionalEncoding", x.shape[1:])
-        P = p["P"] if self.learned else build_sinusoidal_encodings(x.shape[1], x.shape[2]).astype(x.dtype)
-        if P.shape != x.shape[1:]:
+        start, length = ctx.trimmed or (0, x.shape[1])
+        P = p["P"] if self.learned else build_sinusoidal_encodings(length, x.shape[2])
+        if P.shape != (length, x.shape[2]):
             raise InvalidValueError(
                 f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}. "
                 "The input must have the same sequence length and width."
             )
         keep = find_unmasked_steps(x, self.mask_value)
-        return fill_masked_steps(x + P, keep, self.mask_value), keep
+        steps = slice(start, start + x.shape[1])
+        y = x + (P[steps] if self.learned else P[steps].astype(x.dtype))
+        return fill_masked_steps(y, keep, self.mask_value), (keep, steps)
 
-    def backward(self, p: Params, cache: Array | None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        dx = fill_masked_steps(dy, cache, 0)
+    def backward(self, p: Params, cache: tuple[Array | None, slice], dy: Array, g: Grads, ctx: Ctx) -> Array:
+        keep, steps = cache
+        dx = fill_masked_steps(dy, keep, 0)
         if self.learned:
-            g["P"] += dx.sum(axis=0)
+            g["P"][steps] += dx.sum(axis=0)
         return dx
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -32,12 +32,14 @@ class Embedding(Layer):
         dim: Length of each embedding.
         padding_idx: An index that maps to zeros and gets no gradient. Later layers with `mask_value=0` skip it.
         init: Initializer for the weights.
+        leading_only: Whether `padding_idx` is padding only at the start of a sequence (N, T), and a token elsewhere.
     """
 
     size: int
     dim: int
     padding_idx: int | None = None
     init: Initializer = RandomNormal(1.0)
+    leading_only: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         check_positive("Embedding", "size", self.size)
@@ -57,13 +59,13 @@ class Embedding(Layer):
         indices = self._to_validated_indices(x)
         y = embed(p["E"], indices.reshape(-1)).reshape(*x.shape, self.dim)
         if self.padding_idx is not None:
-            y[indices == self.padding_idx] = 0
+            y[~self._find_tokens(indices)] = 0
         return y, indices
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         indices, drows = cache.reshape(-1), dy.reshape(cache.size, self.dim)
         if self.padding_idx is not None:
-            kept = indices != self.padding_idx
+            kept = self._find_tokens(cache).reshape(-1)
             indices, drows = indices[kept], drows[kept]
         if needs_gradient(g, "E"):
             embed_grad(g["E"], indices, drows)
@@ -83,6 +85,11 @@ class Embedding(Layer):
         """
         rows = math.prod(in_shape)
         return Cost(moved=rows + 2 * rows * self.dim, parameters=self.size * self.dim)
+
+    def _find_tokens(self, indices: Array) -> Array:
+        """Return a mask of the indices that are not padding."""
+        is_token: Array = indices != self.padding_idx
+        return np.logical_or.accumulate(is_token, axis=-1) if self.leading_only else is_token
 
     def _to_validated_indices(self, x: Array) -> Array:
         exact = x.dtype.kind in "iu" or self.size <= 2 ** (np.finfo(x.dtype).nmant + 1)

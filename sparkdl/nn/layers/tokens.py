@@ -1,4 +1,4 @@
-"""Layers that turn tabular rows into token sequences, with one token per column or per list item."""
+"""Layers that prepare token sequences, with one token per column, per list item or per step of a recording."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from sparkdl.nn.gradients import Grads, add_gradient
 from sparkdl.nn.initializers import RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.tabular import TableEmbedding
+from sparkdl.nn.layers.window import check_sequence_shape
 from sparkdl.ops.embedding import embed, embed_grad
 
 
@@ -200,3 +201,25 @@ class ListTokens(Layer):
         tokens = math.prod(self.out_shape(in_shape))
         work = Cost() if self.part.size else estimate_dot_product_cost(tokens, self.part.shape[1], bias=False)
         return add_memory_cost(self, in_shape, work)
+
+
+@dataclass(frozen=True)
+class MarkSteps(Layer):
+    """Appends a feature that is 0 in the all-zero steps at the start of a sequence, and 1 from then on.
+
+    Layers with `mask_value=0` then skip the padding of `data.pad`, but not a silence within a recording.
+
+    Shapes: input (N, T, D); output (N, T, D + 1).
+    """
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        check_sequence_shape("MarkSteps", in_shape)
+        return in_shape[0], in_shape[1] + 1
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
+        self.out_shape(x.shape[1:])
+        is_step = np.logical_or.accumulate(x.any(axis=2, keepdims=True), axis=1)
+        return np.concatenate([x, is_step], axis=2), None
+
+    def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        return dy[:, :, :-1]

@@ -13,13 +13,14 @@ from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
 from sparkdl.nn.layer import Layer, Params, config_name_of
+from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
 from sparkdl.nn.onnx.common import BOOL, ExportedTensor
 from sparkdl.nn.onnx.emit import EMITTERS
 from sparkdl.nn.onnx.emit_math import FORMULA_EMITTERS
-from sparkdl.nn.onnx.emit_sequence import MASKING_UNSUPPORTED, SEQUENCE_EMITTERS
+from sparkdl.nn.onnx.emit_sequence import SEQUENCE_EMITTERS, emit_attention, emit_masking, emit_step_mask
 from sparkdl.nn.onnx.emit_tabular import TABLE_EMITTERS, emit_tabular_input
 from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
 
@@ -46,7 +47,7 @@ def to_onnx(model: Model, params: Array) -> ModelProto:
         A ModelProto, which `onnx.save` can write to a file.
 
     Raises:
-        ValueError: If a layer cannot be exported, such as a masked, locally connected or custom layer.
+        ValueError: If a layer cannot be exported, such as a locally connected or custom layer.
         ImportError: If the `onnx` extra is not installed.
 
     Example:
@@ -155,12 +156,13 @@ def _emit_branch_merge(writer: GraphWriter, operation: Merge, ys: list[ExportedT
 def _emit_transformer(
     writer: GraphWriter, layer: TransformerBlock, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
-    if layer.mask_value is not None:
-        raise build_export_error(layer, MASKING_UNSUPPORTED)
+    keep = emit_step_mask(writer, layer, x)
     parts = {name: inner for name, inner, _ in layer.children(x.shape)}
 
     def emit_sublayer(name: str, x: ExportedTensor) -> ExportedTensor:
         inner = parts.get(name, Dropout(0))
+        if isinstance(inner, MultiHeadAttention):
+            return emit_attention(writer, inner, p[name], x, f"{path}/{name}", keep)
         return _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}")
 
     for norm, body, _ in STAGES:
@@ -168,7 +170,7 @@ def _emit_transformer(
             x = writer.combine_elementwise("Add", [x, emit_sublayer(body, emit_sublayer(norm, x))])
         else:
             x = emit_sublayer(norm, writer.combine_elementwise("Add", [x, emit_sublayer(body, x)]))
-    return x
+    return emit_masking(writer, x, keep)
 
 
 WALKERS: dict[type[Layer], Walker] = {

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -56,7 +57,8 @@ def fuse_for_inference(model: Model, params: Array) -> tuple[Model, Array]:
 def _fuse_sublayers(layer: Layer, p: Params) -> Folded:
     """Recursively merge adjacent sublayers for inference. Return the new layer and its renamed parameters."""
     if isinstance(layer, Sequential):
-        return _assemble(Sequential, list(_merge_adjacent_layers(_fuse_each(layer.layers, p))))
+        merged = list(_merge_adjacent_layers(_fuse_each(layer.layers, p)))
+        return _assemble(partial(Sequential, trim=layer.trim), merged)
     if isinstance(layer, Concat):
         return _assemble(Concat, _fuse_each(layer.branches, p))
     if isinstance(layer, Residual):
@@ -115,7 +117,7 @@ def _fuse_each(layers: Sequence[Layer], p: Params) -> list[Folded]:
     return [_fuse_sublayers(layer, p.get(name, {})) for name, layer in assign_layer_names(layers)]
 
 
-def _assemble(container: type[Sequential | Concat], parts: Sequence[Folded]) -> Folded:
+def _assemble(container: Callable[[list[Layer]], Layer], parts: Sequence[Folded]) -> Folded:
     """Build a container from the layers, and key their parameters by the container's layer names."""
     layers = [layer for layer, _ in parts]
     return container(layers), {name: p for (name, _), (_, p) in zip(assign_layer_names(layers), parts, strict=True)}

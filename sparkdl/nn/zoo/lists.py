@@ -130,7 +130,7 @@ def _build_model_with_list_columns(
     if not lists:
         raise InvalidValueError(
             f"{model_name} needs at least one list column; got none. Declare one in data.columns with the kind "
-            "'categories' or 'sequence', or use lstm_classifier for plain sequences."
+            "'categories', 'words' or 'sequence', or use lstm_classifier for plain sequences."
         )
     nodes = []
     for i, part in enumerate(lists):

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Literal
+
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_BLOCKS, check_limit
+from sparkdl.nn.containers.graph import Graph
+from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding
 from sparkdl.nn.layers.dense import Dense
@@ -12,8 +18,11 @@ from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.nn.layers.pooling import GlobalAvgPool
 from sparkdl.nn.layers.recurrent import LSTM
+from sparkdl.nn.layers.tokens import ListTokens, MarkSteps
 from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.zoo.blocks import build_sequential, optional_dropout
+
+Padding = bool | Literal["leading"]
 
 
 def lstm_classifier(
@@ -25,12 +34,12 @@ def lstm_classifier(
     dropout: float = 0.0,
     vocabulary: int | None = None,
     dim: int = 128,
-    padding: bool = False,
+    padding: Padding = False,
 ) -> Layer:
     """Build a stacked LSTM that classifies a sequence from its final hidden state.
 
     Args:
-        in_shape: (T, D) for vectors, or (T,) for token ids.
+        in_shape: (T, D) for vectors, (T,) for token ids, or an `Inputs` shape with one list of categories or words.
         classes: Number of output logits.
         units: Size of the recurrent hidden state.
         layers: Number of stacked recurrent layers.
@@ -38,14 +47,15 @@ def lstm_classifier(
         dropout: Dropout rate before the output layer.
         vocabulary: Vocabulary size if the input is token ids, or None if it is vectors.
         dim: Embedding size.
-        padding: Whether to skip token 0, or all-zero vectors, as padding.
+        padding: Whether to skip token 0, or all-zero vectors, as padding. "leading" skips them only at the start, which
+            `fit` chooses for `data.pad`. The padding of an `Inputs` shape is always skipped.
 
     Returns:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    embedding = _build_token_embedding("lstm_classifier", in_shape, vocabulary, dim, padding)
-    lstm = LSTM(units, layers, bidirectional, mask_value=0.0 if padding else None)
-    return build_sequential([*embedding, lstm, *optional_dropout(dropout), Dense(classes)], in_shape)
+    first, mask_value = _build_input_layers("lstm_classifier", in_shape, vocabulary, dim, padding)
+    lstm = LSTM(units, layers, bidirectional, mask_value=mask_value)
+    return build_sequential([*first, lstm, *optional_dropout(dropout), Dense(classes)], in_shape)
 
 
 def transformer_classifier(
@@ -56,42 +66,66 @@ def transformer_classifier(
     blocks: int = 2,
     dropout: float = 0.0,
     vocabulary: int | None = None,
-    padding: bool = False,
+    padding: Padding = False,
 ) -> Layer:
     """Build a transformer encoder with positional encoding, mean pooling and a linear classifier.
 
     Args:
-        in_shape: (T, D) for vectors, or (T,) for token ids.
+        in_shape: (T, D) for vectors, (T,) for token ids, or an `Inputs` shape with one list of categories or words.
         classes: Number of output logits.
         dim: Model dimension, to which vectors are projected and tokens are embedded.
         heads: Number of attention heads.
         blocks: Number of transformer blocks.
         dropout: Dropout rate in the transformer blocks.
         vocabulary: Vocabulary size if the input is token ids, or None if it is vectors.
-        padding: Whether to mask token 0 as padding. Requires `vocabulary`.
+        padding: Whether to mask token 0, or all-zero vectors, as padding. "leading" masks them only at the start, which
+            `fit` chooses for `data.pad`. The padding of an `Inputs` shape is always masked.
 
     Returns:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    if padding and vocabulary is None:
-        raise InvalidValueError(
-            "transformer_classifier(padding=True) requires token ids. Set vocabulary to the vocabulary size."
-        )
     check_limit("blocks", blocks, MAX_BLOCKS)
-    mask_value = 0.0 if padding else None
-    embedding = _build_token_embedding("transformer_classifier", in_shape, vocabulary, dim, padding) or [Dense(dim)]
+    first, mask_value = _build_input_layers("transformer_classifier", in_shape, vocabulary, dim, padding)
+    if len(in_shape) == 2:
+        first.append(Dense(dim, bias=not padding))  # a bias would fill the padding
     body = [TransformerBlock(heads, dropout=dropout, mask_value=mask_value) for _ in range(blocks)]
     head = [GlobalAvgPool(mask_value), LayerNorm(), Dense(classes)]
-    return build_sequential([*embedding, PositionalEncoding(mask_value=mask_value), *body, *head], in_shape)
+    return build_sequential([*first, PositionalEncoding(mask_value=mask_value), *body, *head], in_shape)
 
 
-def _build_token_embedding(
-    model_name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool
-) -> list[Layer]:
-    """Return a list with an Embedding layer if the inputs are token ids, or an empty list if they are vectors."""
+def trim_padding(net: Layer) -> Layer:
+    """Let a sequence or list network of the zoo skip the padding that it masks. Return any other layer unchanged."""
+    if isinstance(net, Graph):
+        return replace(net, nodes=[replace(node, layer=node.layer and trim_padding(node.layer)) for node in net.nodes])
+    if not isinstance(net, Sequential) or all(getattr(layer, "mask_value", None) is None for layer in net.layers):
+        return net
+    first, second, *rest = net.layers
+    if isinstance(second, ListTokens):
+        return Sequential([first, second, Sequential(rest, trim="both")])
+    is_leading = isinstance(first, MarkSteps) or (isinstance(first, Embedding) and first.leading_only)
+    return replace(net, trim="start" if is_leading else "both")
+
+
+def _build_input_layers(
+    model_name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: Padding
+) -> tuple[list[Layer], float | None]:
+    """Return the layers that turn the input into vectors, and the value with which they fill the padding, if any."""
+    if isinstance(in_shape, Inputs) and vocabulary is None:
+        part, *others = in_shape.parts
+        if others or not part.size or part.width == 1:
+            raise InvalidValueError(
+                f"{model_name} takes one column of the kind 'categories' or 'words'; got "
+                f"{', '.join(each.name for each in in_shape.parts)}. Set its kind in data.columns and name only that "
+                "column in data.features, or use list_lstm or list_transformer."
+            )
+        return [Embedding(part.size, dim, padding_idx=0)], 0.0
     if len(in_shape) != (2 if vocabulary is None else 1):
         raise InvalidValueError(
             f"{model_name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "
             f"{tuple(in_shape)} with vocabulary={vocabulary}. Set vocabulary for token ids, or cast a series to floats."
         )
-    return [] if vocabulary is None else [Embedding(vocabulary, dim, padding_idx=0 if padding else None)]
+    mask_value = 0.0 if padding else None
+    is_leading = padding == "leading"
+    if vocabulary is None:
+        return [MarkSteps()] if is_leading else [], mask_value
+    return [Embedding(vocabulary, dim, padding_idx=0 if padding else None, leading_only=is_leading)], mask_value

@@ -158,6 +158,9 @@ INPUTS = {
         TABULAR, ["x", "tags"], "class", "classification", spec=declare("tags", "categories", length=2)
     ),
     "sequence": mixed("list_gru", ["tokens"], "flag", "text", spec=declare("tokens", "sequence", length=6)),
+    "words": mixed(
+        {"name": "lstm_classifier", "units": 8}, ["note"], "flag", "text", spec=declare("note", "words", length=9)
+    ),
     "text": mixed("tabular", ["note"], "flag", "text", spec=declare("note", "text", hash=256)),
     "text_in_a_table": mixed(TABULAR, ["x", "note"], "flag", "text"),
     "frozen_text": mixed("tabular", ["note"], "flag", "text", spec=encode_text()),

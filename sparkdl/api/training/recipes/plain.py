@@ -16,6 +16,7 @@ from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_los
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.backends import Backend, Shards
+from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
@@ -24,7 +25,8 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss, Reshape, Sequential
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.families import LIST_NETWORKS, PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.sequence import trim_padding
 from sparkdl.train import INTERRUPTED, Metric, Training
 
 
@@ -83,6 +85,11 @@ class PlainRecipe(Recipe):
             return lambda shape, _: self.net(shape, target[2])
         if self.name in PIXEL_NETWORKS and len(target) == 2 and not info.classes:
             return lambda shape, _: Sequential([self.net(shape, 1), Reshape(shape[:2])])
+        if self.name in (*SEQUENCE_NETWORKS, *LIST_NETWORKS) and networks.NETWORKS.select(info.spec).skips_padding:
+            config = getattr(self.net, "__self__", ModelConfig(self.name))
+            if info.spec.pad and self.name in SEQUENCE_NETWORKS:
+                config = replace(config, args={"padding": "leading", **config.args})
+            return lambda shape, outputs: trim_padding(config.build_network(shape, outputs))
         return self.net
 
     def choose(

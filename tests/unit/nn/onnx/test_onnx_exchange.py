@@ -77,12 +77,14 @@ def check_round_trip(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, Import
 
 
 def is_exportable(case: LayerCase) -> bool:
-    """Masked and locally connected layers cannot be exported."""
-    return case.mark is None and "classifier-tokens" not in case.id and type(case.layer) in WALKERS
+    """Locally connected layers and those that mask another value than 0 cannot be exported."""
+    return case.mark is None and type(case.layer) in WALKERS
 
 
 def is_importable(case: LayerCase) -> bool:
-    """Layers with named inputs or per-member weights cannot be imported."""
+    """Layers with named inputs, per-member weights or masks cannot be imported."""
+    if "classifier-tokens" in case.id or case.id == "mark_steps":
+        return False
     return not isinstance(case.layer, MemberDense) and not isinstance(case.in_shape, Inputs)
 
 

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
+from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import (
     BatchNorm,
     Container,
@@ -244,7 +245,7 @@ def test_options_are_off_unless_asked_for(build: Callable[..., Layer]) -> None:
         (lambda: mobilenet_v1((32, 32, 3), 2, width=0), "width must be finite and above 0"),
         (lambda: lstm_classifier((6,), 2), r"sequences \(T, D\), or tokens \(T,\) with their vocabulary"),
         (lambda: lstm_classifier((6, 4), 2, vocabulary=9), r"got samples of shape \(6, 4\) with vocabulary=9"),
-        (lambda: transformer_classifier((6, 4), 2, padding=True), "requires token ids"),
+        (lambda: transformer_classifier(Inputs([Input("age", (1,))]), 2), "one column of the kind .* got age"),
     ],
 )
 def test_invalid_shape_or_option_is_rejected_at_build(case: tuple[Callable[[], Layer], str]) -> None:
