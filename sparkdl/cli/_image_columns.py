@@ -1,27 +1,68 @@
-"""The defaults for images in `sparkdl init` and `sparkdl train --data`."""
+"""The defaults for folders and images in `sparkdl init` and `sparkdl train --data`."""
 
 from __future__ import annotations
 
 import argparse
 import logging
+import os
+from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.autoconfig.features import DEFAULT_ENCODER
-from sparkdl.api.autoconfig.opening import is_image_folder
+from sparkdl.api.autoconfig.opening import open_folder
+from sparkdl.cli.autoconfig import needs_label
+from sparkdl.credentials import redact
 from sparkdl.data.io.image_files import LABEL
+from sparkdl.data.spec import SEGMENTATION
+from sparkdl.errors import ConfigError
 from sparkdl.resources import is_cluster_driver
+from sparkdl.storage.filesystems import is_remote
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 log = logging.getLogger(__name__)
 
+IMAGE_FORMATS = ("binaryfile", "image")
+
 
 def label_by_subfolder(args: argparse.Namespace) -> None:
-    """If `--data` is a folder of images, set `is_image_folder` and the defaults of `--label` and `--task`."""
-    args.is_image_folder = (args.format or "").lower() in ("binaryfile", "image")
+    """Set `may_be_folder` if a layout may supply `--label`, and the default label of Spark's formats for images."""
     may_select_table = args.option and args.label  # as pathGlobFilter does
-    if args.data and not args.format and not may_select_table:
-        args.is_image_folder = is_image_folder(args.data)
-        args.task = args.task or ("classification" if args.is_image_folder else None)
-    if args.is_image_folder:
+    is_folder = args.data and (os.path.isdir(args.data) or is_remote(args.data))
+    args.may_be_folder = bool(is_folder and not args.format and not may_select_table)
+    if (args.format or "").lower() in IMAGE_FORMATS:
         args.label = args.label or [LABEL]
+
+
+def reads_image_folder(args: argparse.Namespace) -> bool:
+    """Return whether the format or a local folder shows that a job without a configuration trains on images."""
+    is_local = getattr(args, "may_be_folder", False) and not is_remote(args.data)
+    folder = open_folder(args.data, is_required=False) if is_local else None
+    has_format = hasattr(args, "may_be_folder") and (args.format or "").lower() in IMAGE_FORMATS
+    return has_format or (folder is not None and folder.has_images and folder.task != SEGMENTATION)
+
+
+def apply_layout(args: argparse.Namespace, spark: SparkSession | None) -> dict[str, Any]:
+    """Fill in `--task` and `--features` from the layout of a folder, in place, and return its keys of [data].
+
+    Raises:
+        ConfigError: If neither `--label` nor the folder gives the label that the task needs.
+        DataError: If the folder has no usable layout.
+    """
+    folder = None
+    is_required = needs_label(args) and not args.label
+    if args.may_be_folder:
+        folder = open_folder(args.data, spark if is_remote(args.data) else None, is_required=is_required)
+    if is_required and not (folder and folder.label):
+        raise ConfigError(f"The column to predict is required for {redact(args.data)}; got none. Pass --label.")
+    if folder is None:
+        return {}
+    log.info("%s holds %s", redact(args.data), folder.description)
+    args.task = args.task or folder.task
+    args.features = args.features or folder.features
+    keys = {"train": folder.train, "valid": folder.valid, "test": args.test or folder.test}
+    keys["label"] = args.label or folder.label
+    return {key: value for key, value in keys.items() if value}
 
 
 def warn_unless_shipped(column: str, encoder: str, revision: str) -> None:

@@ -29,7 +29,7 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
         "--label",
         action="append",
         metavar="COLUMN",
-        help="column to predict; may be repeated (default for a folder of images: the subfolders)",
+        help="column to predict; may be repeated (default for a folder: its classes or masks)",
     )
     parser.add_argument("--test", metavar="PATH", help="test data, evaluated once after training")
     parser.add_argument(
@@ -40,7 +40,7 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
     )
     parser.add_argument(
         "--task",
-        choices=("classification", "regression", SEGMENTATION, *UNLABELED_TASKS),
+        choices=("classification", "regression", "multilabel", SEGMENTATION, *UNLABELED_TASKS),
         help=f"default: inferred from the label; {', '.join(UNLABELED_TASKS)} need no label",
     )
     add_reader_options(parser)

@@ -5,20 +5,26 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import cache
 
 import pyarrow as pa
 
 from sparkdl._typing import Shape
+from sparkdl.api.autoconfig.features import LONG_ROW_RATIO, SHORT_LIST
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.sampling import sample_and_profile
 from sparkdl.api.sources import Source
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
-from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.io.arrow import get_logical_type, is_number
+from sparkdl.data import Categories, DataInfo, DataSpec, Words
+from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.errors import DataError
+from sparkdl.limits import MAX_LIST_LENGTH
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
 log = logging.getLogger(__name__)
+
+MAX_WORDS = 1024  # that are read of a text by default
 
 
 def expect_image_files(spec: DataSpec) -> DataSpec:
@@ -41,14 +47,16 @@ def describe_arrays(
 ) -> DataSpec:
     """Return the spec with the shape, the decoding and the padding that a single feature column needs.
 
-    `known` describes the data of a stored model, and `network` is a name in the model zoo. Unless a sequence
-    network `reads_tokens`, each number of a flat list is one step. The column is sampled if `profiles` lacks it.
+    `known` describes the data of a stored model, and `network` is a name in the model zoo. A sequence network
+    `reads_tokens` as they are if it has a vocabulary. Otherwise tokens and words get a learned one, and each number
+    of another flat list is one step. The column is sampled if `profiles` lacks it.
     """
     fields = source.get_fields(spec.features)
     if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
         return spec
     (field,) = fields
 
+    @cache
     def profile() -> ColumnProfile:
         return profiles.get(field.name) or sample_and_profile(source.rows, field.name)
 
@@ -56,6 +64,13 @@ def describe_arrays(
     depth, element = unnest(kind)
     side = get_image_side(network)
     takes_sequences = network in SEQUENCE_NETWORKS
+    is_open = takes_sequences and not reads_tokens and known is None and spec.shape is None
+    if is_open and is_text(kind):
+        longest = max(profile().longest_text, 2)
+        return replace(spec, columns={field.name: Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS))})
+    if is_open and depth == 1 and (lists := (column := profile()).lists) and lists.is_discrete and not lists.is_signal:
+        longest = max(_measure_lengths(spec, source, column)[1], 2)
+        return replace(spec, columns={field.name: Categories(length=longest, padding=lists.padding)})
     if not depth:
         described: DataSpec = IMAGE_RULES["files"](spec, source, kind, known, side)
         return described
@@ -69,7 +84,7 @@ def describe_arrays(
         shape = tuple(field.type.shape)
     elif spec.pad or takes_sequences:
         column = profile()
-        is_series = takes_sequences and not reads_tokens and pa.types.is_floating(element)
+        is_series = takes_sequences and not reads_tokens
         step = column.shape[1:] if depth > 1 else (1,) * is_series
         return _describe_steps(spec, source, column, step, known)
     elif not (side and depth == 2 and (shape := profile().shape)):
@@ -81,7 +96,7 @@ def _describe_steps(
     spec: DataSpec, source: Source, column: ColumnProfile, step: Shape, known: DataInfo | None
 ) -> DataSpec:
     """Pad lists to the longest one if their lengths differ. `step` is the shape of one element."""
-    shortest, longest = source.measure_lengths(spec, column.name)
+    shortest, longest = _measure_lengths(spec, source, column)
     if not longest:
         return spec
     if shortest == longest and not spec.pad:
@@ -90,3 +105,16 @@ def _describe_steps(
         longest = max(longest, known.shape[0])
     log.info("column %r holds lists of varying length, which are padded to %d steps", column.name, longest)
     return replace(spec, shape=(longest, *step), pad=True)
+
+
+def _measure_lengths(spec: DataSpec, source: Source, column: ColumnProfile) -> tuple[int, int]:
+    """Return the least and the greatest length in all rows. Warn of a very long row, or refuse it."""
+    shortest, longest = source.measure_lengths(spec, column.name)
+    usual = column.lists.usual if column.lists else longest
+    if longest > max(LONG_ROW_RATIO * usual, SHORT_LIST):
+        finding = f"column {column.name!r} has a list of {longest:,} steps, while most have up to {usual:,}"
+        remedy = "Remove or split such rows, or set a length in data.shape and data.pad = true to keep their last steps"
+        if longest > MAX_LIST_LENGTH:
+            raise DataError(f"Lists are padded to at most {MAX_LIST_LENGTH:,} steps, but {finding}. {remedy}.")
+        log.warning("%s. Every row takes the disk space and the memory of the longest. %s", finding, remedy)
+    return shortest, longest

@@ -160,20 +160,30 @@ def _resolve_files(
 
     Beside other features, paths stay strings unless they are requested, since such a table trains without the files.
     """
-    paths = [column.name for column in columns if column.holds == "image paths"]
-    names = [column.name for column in columns if column.holds == "file names"]
+    paths, ids, names = (
+        [c.name for c in columns if c.holds == form] for form in ("image paths", "image ids", "file names")
+    )
     if any(column.holds == "images" for column in columns):
         return list(columns), {} if given.features else dict.fromkeys(paths + names, "it names the image files"), []
     warnings = [f"column {name!r} is read as strings: it names files, but no images beside the table" for name in names]
-    has_features = any(not column.is_row_id and column.name not in paths + names for column in columns)
-    if has_features and not given.features and not given.takes_images:
+    has_features = any(not column.is_row_id and column.name not in paths + ids + names for column in columns)
+    if given.takes_images or not has_features:
+        images = paths or ids[:1]
+    else:
+        images = paths if given.features else []
         warnings += [
             f"column {name!r} names images, but is read as strings because there are other features. To train on the "
             "images too, list all features in --features, or in Python in features="
             for name in paths
+            if not given.features
         ]
-        return list(columns), {}, warnings
-    return [replace(column, holds="images") if column.name in paths else column for column in columns], {}, warnings
+        warnings += [
+            f"column {name!r} names images, which are not read because there are other features. To train on the "
+            'images, make it the only feature, or give it the kind "image" in data.columns'
+            for name in ids
+            if not given.has_columns
+        ]
+    return [replace(column, holds="images") if column.name in images else column for column in columns], {}, warnings
 
 
 def _apply_skipping_rules(columns: Sequence[ColumnProfile], given: Selection, label: str) -> dict[str, str]:

@@ -8,20 +8,31 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_spark_image_type
+from sparkdl.data.io.arrow import is_spark_image_type, is_text
 from sparkdl.data.io.image_files import find_table_folder
+from sparkdl.data.layouts.named_files import find_named_files
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files
+
+FileContent = Literal["images", "image paths", "image ids", "file names"]
 
 SAMPLE_VALUES = 50
 OTHER_FILE_NAME = re.compile(r"(?is).+\.(wav|mp[34]|flac|ogg|m4a|avi|mov|mkv|dcm|nii(\.gz)?|np[yz]|mat|h5|pt|pdf|txt)")
 
 
-def find_file_content(column: pa.Array, table_path: str) -> Literal["images", "image paths", "file names"] | None:
-    """Return whether most values are images, the paths of images, or names that lead to no image. Otherwise None."""
+def find_file_content(column: pa.Array, table_path: str) -> FileContent | None:
+    """Return how most values hold or name files, or None if they do not. Names are looked up beside the table."""
     if is_spark_image_type(column.type):
         return "images"
-    if not holds_image_files(column.type):
-        return None
+    content = _classify_values(column, table_path) if holds_image_files(column.type) else None
+    may_be_names = is_text(column.type) or pa.types.is_integer(column.type)
+    if content in (None, "file names") and may_be_names and table_path:
+        names = column.drop_null()[:SAMPLE_VALUES].cast(pa.string()).to_pylist()
+        if names and find_named_files(table_path, names):
+            return "image ids" if content is None else "image paths"
+    return content
+
+
+def _classify_values(column: pa.Array, table_path: str) -> FileContent | None:
     values: list[Any] = column.drop_null()[:SAMPLE_VALUES].to_pylist()
     values = [value["bytes"] or value["path"] if isinstance(value, dict) else value for value in values]
     half = sum(map(bool, values)) / 2

@@ -44,7 +44,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         raise DataError(f"{path or 'The data'} must have rows; got no rows. Check the path and any row filter.")
     sample, names = _list_candidates(sample, data, given, door)
     columns = profile_columns(sample, names, rows, path)
-    has_images = any(column.holds in ("images", "image paths") for column in columns)
+    has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
     if has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path))):
         given = given._replace(task=SEGMENTATION, features=())  # of the listed columns, only the images are read
     if given.earlier_features is not None and not is_spark_frame(rows):
@@ -99,4 +99,4 @@ def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
     """Return whether labels are image files or their paths. Paths that repeat are classes."""
     values = decode_arrow_encodings(sample[spec.label_columns[0]].combine_chunks())
     content = find_file_content(values, path)
-    return content == "images" or (content == "image paths" and 2 * len(values.unique()) > len(values))
+    return content == "images" or (content in ("image paths", "image ids") and 2 * len(values.unique()) > len(values))

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sparkdl.api.array_pairs import FEATURES, convert_unlabeled_array, is_array_pair
 from sparkdl.api.autoconfig.choice import FIT_ON_FRAME, FIT_ON_MATRIX, FIT_ON_PATH, Door
 from sparkdl.api.frames import convert_frame, is_instance, is_rdd
 from sparkdl.api.sources import is_spark_frame
-from sparkdl.data import DataSpec
-from sparkdl.data.io.files import list_data_files, lists_image_folder, open_file_dataset
+from sparkdl.data import DataFiles, DataSpec
+from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.layouts.folders import FolderContents, describe_folder
 from sparkdl.errors import DataError
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 
 class OpenedRows(NamedTuple):
@@ -58,10 +63,27 @@ def open_rows(data: Any, draft: DataSpec, features: Sequence[str], excluded: Seq
     return OpenedRows(data, to_arrow_table(rows, [*features, *labels, *excluded] if features else ()), features, door)
 
 
-def is_image_folder(path: Any) -> bool:
-    """Return whether a local folder holds image files instead of a table."""
+def open_folder(data: Any, spark: SparkSession | None = None, *, is_required: bool) -> FolderContents | None:
+    """Return the layout of a folder of images or text files, or None for any other data. `spark` may list it.
+
+    Raises:
+        DataError: If the layout `is_required` to find the labels, but the folder has no usable one.
+    """
+    if not isinstance(data, str | os.PathLike) or getattr(data, "format", None):
+        return None
+    path = os.fspath(data)
+    if spark is not None:
+        from sparkdl.data.spark.hadoop_fs import to_spark_url
+
+        path = to_spark_url(path, spark)
     try:
-        is_folder = isinstance(path, str | os.PathLike) and os.path.isdir(path)
-        return is_folder and lists_image_folder(list_data_files(os.fspath(path), None))
-    except DataError:  # reading the data reports it
-        return False
+        return describe_folder(path, spark)
+    except DataError:
+        if is_required:
+            raise
+        return None  # the task may need no labels, and otherwise the reader reports the same
+
+
+def select_split(data: Any, path: str | None) -> Any:
+    """Return the path of a folder's split, with the reader options of the user's `data`."""
+    return replace(data, path=path) if path and isinstance(data, DataFiles) else path

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Shape
-from sparkdl.api.autoconfig.files import find_file_content
+from sparkdl.api.autoconfig.files import FileContent, find_file_content
 from sparkdl.api.autoconfig.lists import MAX_VALUES, ListProfile, profile_lists
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.columns import measure_value
@@ -35,11 +35,10 @@ from sparkdl.data.tabular.string_columns import (
 )
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
+from sparkdl.data.text.words import count_words
 from sparkdl.errors import DataError
 
-Content = Literal[
-    "values", "images", "image paths", "file names", "file metadata", "vector", "array", "recording", "tokens", "other"
-]
+Content = FileContent | Literal["values", "file metadata", "vector", "array", "recording", "tokens", "other"]
 
 MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
 DENSITY_ROWS = 10
@@ -61,10 +60,12 @@ class ColumnProfile:
     Attributes:
         name: The column's name.
         type: Its logical type.
-        holds: Its content. "values" are numbers, categories, times or text, and "file names" lead to no image.
+        holds: Its content. "values" are numbers, categories, times or text. "image ids" name images without their
+            extension, and "file names" lead to no image.
         kind: The encoding of its scalars or sparse vectors in a table, such as "number", or None if there is none.
         shape: The shape of the first array or vector.
         lists: The lengths and the elements of a column of lists.
+        longest_text: The most words in one string.
         words: The `SparseVector` arguments of long vectors that are sparse like hashed words.
         brightest: The greatest value of flat pixels, if some of them are rarely lit.
         is_distinct: Whether the column has integers, strings or times, and none of them repeats.
@@ -79,6 +80,7 @@ class ColumnProfile:
     kind: str | None = None
     shape: Shape = ()
     lists: ListProfile | None = None
+    longest_text: int = 0
     words: Mapping[str, Any] | None = None
     brightest: float | None = None
     is_distinct: bool = False
@@ -122,6 +124,7 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         dtype,
         find_file_content(values, path) or ("values" if kind else "other"),
         kind,
+        longest_text=int(count_words(values).max(initial=0)) if is_text(dtype) else 0,
         is_distinct=is_distinct,
         is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
         is_saved_index=_is_saved_index(name, sample),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -13,7 +14,7 @@ from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
 from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.features import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.opening import is_image_folder, open_rows
+from sparkdl.api.autoconfig.opening import open_folder, open_rows, select_split
 from sparkdl.api.autoconfig.stored import restore_structure
 from sparkdl.api.frames import is_instance, is_rdd
 from sparkdl.api.model import TrainedModel
@@ -27,6 +28,7 @@ from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.settings import FitSettings, resolve_component
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS
+from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
 from sparkdl.data.spec import TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -38,6 +40,8 @@ from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task, find_implied_task, find_named_task, lacks_label
+
+log = logging.getLogger(__name__)
 
 INFERRED = Source("inferred from the data", choose.__module__)
 CREDITED = ("features", "label", "scale", "standardize", "pad", "valid_fraction")
@@ -53,6 +57,8 @@ class Call(NamedTuple):
         choices: Lines that tell the user what was chosen.
         keeps_recipe: Whether the recipe of deep networks also applies with `weights` or a key of the optimizer, such
             as its rate. In the long form, either selects plain training.
+        valid: The validation set, which may be a split of the folder in `data`.
+        test: That folder's test split.
     """
 
     data: Any
@@ -63,35 +69,59 @@ class Call(NamedTuple):
     decisions: Sequence[Decision] = ()
     choices: Sequence[str] = ()
     keeps_recipe: bool = False
+    valid: Any = None
+    test: Any = None
 
 
-def complete_call(
-    data: Any,
-    net: Any,
-    spec: DataSpec | HistorySpec | Mapping[str, Any] | None,
-    columns: Mapping[str, Any],
-    *,
-    exclude: str | Sequence[str],
-    loss: Any,
-    classes: Sequence[Any] | None,
-    weights: Any,
-    has_validation_set: bool,
-    read_settings: Callable[[], Mapping[str, Any]],
-) -> Call:
+class Wishes(NamedTuple):
+    """The arguments of `fit` that decide what is inferred.
+
+    Attributes:
+        columns: Those of the keywords `label`, `features` and `task` that are set.
+        read_settings: Returns the settings of the checkpoint to resume, if any.
+    """
+
+    net: Any
+    spec: DataSpec | HistorySpec | Mapping[str, Any] | None
+    columns: Mapping[str, Any]
+    exclude: str | Sequence[str] | None
+    loss: Any
+    classes: Sequence[Any] | None
+    weights: Any
+    read_settings: Callable[[], Mapping[str, Any]]
+
+
+def complete_call(data: Any, valid: Any, wishes: Wishes) -> Call:
     """Fill in what a call of `fit` omits, from the model in `weights` or else from the data.
-
-    `columns` holds the keywords `label`, `features` and `task`. `read_settings` returns those of the checkpoint to
-    resume, if any. The other arguments are those of `fit`.
 
     Raises:
         ConfigError: If the label is missing, or a keyword conflicts with `spec`.
         DataError: If a named column is missing, or no column can be a feature.
     """
-    if isinstance(net, DataSpec | HistorySpec) and spec is None:
-        net, spec = None, net
-    keywords = {name: value for name, value in columns.items() if value is not None}
+    if isinstance(wishes.net, DataSpec | HistorySpec) and wishes.spec is None:
+        wishes = wishes._replace(net=None, spec=wishes.net)
+    net, spec = wishes[:2]
+    _check_network(net, has_label=spec is not None or "label" in wishes.columns or is_array_pair(data))
+    has_task = net is not None and name_network(FitSettings(net).net) in NETWORK_TASKS
+    is_described = spec is not None or wishes.columns or wishes.weights is not None or has_task
+    folder = open_folder(data, is_required=not is_described)
+    if folder is None:
+        return _complete_arguments(data, wishes, valid is not None, {})._replace(valid=valid)
+    options = spec if isinstance(spec, Mapping | None) else resolve_spec(spec).to_dict()
+    if valid is None and (options or {}).keys().isdisjoint(SPLIT_KEYS):
+        valid = select_split(data, folder.valid)
+    elif folder.valid:
+        log.warning("%s is not used, because the call names other validation rows", redact(folder.valid))
+    implied = {"label": folder.label, "task": folder.task, "features": folder.features} if folder.label else {}
+    call = _complete_arguments(select_split(data, folder.train), wishes, valid is not None, implied)
+    choices = [f"data: {folder.description}", *call.choices]
+    return call._replace(valid=valid, test=select_split(data, folder.test), choices=choices)
+
+
+def _complete_arguments(data: Any, wishes: Wishes, has_validation_set: bool, implied: Mapping[str, Any]) -> Call:
+    """Complete the network, the spec and the loss. The layout of a folder has `implied` some options of the spec."""
+    net, spec, keywords, exclude, loss, classes, weights, read_settings = wishes
     excluded = [] if exclude is None else _list_names(exclude)
-    _check_network(net, has_label=spec is not None or "label" in keywords or is_array_pair(data))
     names_features = spec is not None and (not isinstance(spec, Mapping) or "features" in spec)
     if spec is not None and names_features and not keywords and not excluded:
         resolved = resolve_spec(spec)
@@ -112,7 +142,6 @@ def complete_call(
     if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", "classification")
     given = Selection(exclude=excluded, has_split=has_validation_set).keep_to(read_settings())
-    implied = {"label": LABEL, "task": "classification"} if is_image_folder(data) else {}
     return _infer_call(data, net, options, given, loss, implied)
 
 

@@ -18,6 +18,7 @@ from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell
 from sparkdl.dashboard.collector import Collector
 from sparkdl.defaults.resolved import MAX_VALUE_CHARS, format_rows
+from sparkdl.errors import SparkdlError
 from sparkdl.train import Callback, Progress, Training
 from sparkdl.train.callbacks.progress import in_notebook
 from sparkdl.train.config import parse_listen_address
@@ -82,6 +83,19 @@ class FitProgressDisplay:
         """Show the saved epoch and the verdict of the finished fit."""
         self.collector.record_outcome(model._describe_outcome(), stop_reason=model.stop_reason)
         self._progress.write_outcome(model.format_outcome())
+
+    def show_test(self, model: TrainedModel, rows: Any) -> None:
+        """Evaluate the model on the test rows, and show the metrics. Invalid rows must not lose the model."""
+        try:
+            metrics = model.evaluate(rows)
+        except SparkdlError as error:
+            log.warning("the model is trained, but could not be tested: %s", error)
+            return
+        text = "\n".join(f"test {name} {value:.4f}" for name, value in metrics.items() if isinstance(value, float))
+        log.info("%s", text)
+        self._progress.write_notice(text)
+        if self._cell is not None:
+            self._cell.show_lines(text.splitlines())
 
     def _offer_dashboard(self, host: str, port: int) -> None:
         if board.is_serving:

@@ -14,7 +14,7 @@ from typing_extensions import Never
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.short_form import complete_call
+from sparkdl.api.autoconfig.short_form import Wishes, complete_call
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
@@ -83,6 +83,7 @@ log = logging.getLogger(__name__)
 
 @explain_unsupported_keywords(ARGUMENT_HINTS)
 @accept_separate_labels
+@warn_once()
 def fit(
     data: Dataset,
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | Preset | ImportedNetwork | None = None,
@@ -124,7 +125,8 @@ def fit(
     Args:
         data: A Spark or pandas-on-Spark DataFrame, or an RDD of Rows, LabeledPoints or pairs of a vector and a label.
             A path, a pandas DataFrame, or any frame that exports an Arrow stream, as those of PyArrow, Polars and
-            DuckDB do, trains without Spark. So does a pair of NumPy arrays `(x, y)`.
+            DuckDB do, trains without Spark. So does a pair of NumPy arrays `(x, y)`, or a folder of images or
+            text files, whose splits become the validation and test rows.
         net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
@@ -197,19 +199,10 @@ def fit(
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
     weights = getattr(weights, "trained", weights)  # a Spark ML model
-    columns = {"label": label, "features": features, "task": task}
-    call = complete_call(
-        data,
-        net,
-        spec,
-        columns,
-        exclude=exclude,
-        loss=loss,
-        classes=classes,
-        weights=weights,
-        has_validation_set=valid is not None,
-        read_settings=partial(read_resumed_settings, to_checkpoint_plan(checkpoints)),
-    )
+    named = {"label": label, "features": features, "task": task}
+    columns = {key: value for key, value in named.items() if value is not None}
+    read_settings = partial(read_resumed_settings, to_checkpoint_plan(checkpoints))
+    call = complete_call(data, valid, Wishes(net, spec, columns, exclude, loss, classes, weights, read_settings))
     sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
     fine_tunes = optimizer is None and weights is not None
     if call.keeps_recipe and (sets_keys or fine_tunes) and training.recipe is None:
@@ -222,7 +215,8 @@ def fit(
         call.data,
         call.spec,
         FitSettings(call.net, call.loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
-        valid=valid,
+        valid=call.valid,
+        test=call.test,
         on_start=on_start,
         on_interrupt=on_interrupt,
         hints=call.hints,
@@ -246,6 +240,7 @@ def run_fit(
     valid: Any,
     on_start: Callable[[FitSpec], None] | None,
     on_interrupt: OnInterrupt,
+    test: Any = None,
     hints: ColumnHints = NO_HINTS,
     earlier: Sequence[Decision] = (),
     choices: Sequence[str] = (),
@@ -254,7 +249,7 @@ def run_fit(
     """Take the steps of `fit`.
 
     `options` go to `resolve_arguments`, and `earlier` decisions precede the arguments. `choices` are lines that tell
-    the user what was inferred.
+    the user what was inferred. The model's metrics on the rows `test` are shown at the end.
     """
     data = convert_training_frame(data, spec)
     valid = convert_training_frame(valid, spec)
@@ -287,6 +282,8 @@ def run_fit(
                 train(plan, dataset, outcome, announce)
             refit_on_all_rows(request, plan, outcome)
             display.show_outcome(outcome.model)
+            if test is not None and outcome.model.stop_reason != INTERRUPTED:
+                display.show_test(outcome.model, test)
             outcome.model = replace(outcome.model, record=display.collector.to_json_or_none())
     _warn_untrained_and_propagate_stop(outcome.model, outcome.run, request.checkpoints, stop, on_interrupt)
     return outcome.model

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from sparkdl.cli._image_columns import label_by_subfolder
+from sparkdl.cli._image_columns import apply_layout, label_by_subfolder
 from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config import DataConfig
@@ -35,7 +35,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--master", metavar="URL", help="read the data with Spark on this master")
     args = parser.parse_args(argv)
     label_by_subfolder(args)
-    if not args.label and needs_label(args):
+    if not args.label and needs_label(args) and not args.may_be_folder:
         parser.error("the following arguments are required: --label")
     return args
 
@@ -49,13 +49,11 @@ def run(args: argparse.Namespace) -> int:
     in_catalog = _is_in_catalog(args.data)
     needs_spark = args.master or in_catalog or args.format not in FORMATS_WITHOUT_SPARK
     spark = start_session("sparkdl init", args.master) if needs_spark else None
-    data = DataConfig(DataSpec(("",), args.label, task=args.task), args.data, format=args.format, options=args.option)
+    keys = {"train": args.data, "test": args.test, "label": args.label} | apply_layout(args, spark)
+    spec = DataSpec(("",), keys.pop("label"), task=args.task)
+    data = DataConfig(spec, format=args.format, options=args.option, **keys)
     inferred = infer_config(args, spark, data)
-    data = replace(
-        data,
-        train=_make_path_relative_to(args.data, target.parent),
-        test=_make_path_relative_to(args.test, target.parent),
-    )
+    data = replace(data, **{key: _make_path_relative_to(path, target.parent) for key, path in keys.items()})
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_text(replace(inferred, data=data).to_toml(), "utf-8")
     print(f"configuration: {target}\nnext: sparkdl train {shlex.quote(str(target))}")

@@ -7,19 +7,21 @@
   sparkdl train --data payments.csv --task anomaly --contamination 0.01 --output model
   sparkdl train config.toml --set training.epochs=20
 
-Without a configuration file, every column except the label is a feature. A folder of images has one subfolder per
-class.
+Without a configuration file, every column except the label is a feature. A folder of images or text files has one
+subfolder per class, or masks beside its images, and may be divided into splits.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
+from sparkdl.api.autoconfig.features import SPLIT_KEYS
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
@@ -27,13 +29,14 @@ from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli._histories import add_history_options, convert_history_options
-from sparkdl.cli._image_columns import label_by_subfolder, warn_unless_shipped
+from sparkdl.cli._image_columns import apply_layout, label_by_subfolder, warn_unless_shipped
 from sparkdl.cli.autoconfig import add_data_options, needs_label, open_training_data, select_columns
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import Config, load
 from sparkdl.config.load import apply_override
+from sparkdl.data.io.image_files import LABEL
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
@@ -41,6 +44,8 @@ from sparkdl.train.config import Effort
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
+
+log = logging.getLogger(__name__)
 
 CONFIG_KEYS = {"data": "data.train", "test": "data.test", "label": "data.label", "output": "output.model"}
 
@@ -66,7 +71,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         args.label = None
     elif args.conf is None:
         label_by_subfolder(args)
-    required = ("data", "output") if args.histories or not needs_label(args) else ("data", "label", "output")
+    has_label = args.histories or not needs_label(args) or getattr(args, "may_be_folder", False)
+    required = ("data", "output") if has_label else ("data", "label", "output")
     if args.conf is None and (missing := [name for name in required if not getattr(args, name)]):
         parser.error(f"pass a configuration file, or all of --data, --label and --output (--{missing[0]} is missing)")
     if args.conf is not None and (args.features or args.exclude or args.task):
@@ -77,7 +83,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     values = {key: value for key, value in values.items() if value}
     values |= args.histories
     values |= {f"data.options.{key}": value for key, value in args.option.items()}
-    args.set = [*(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items()), *args.set]
+    args.set = [*_format_overrides(values), *args.set]
     return args
 
 
@@ -112,19 +118,33 @@ def _start_spark_if_needed(config: Config, master: str | None) -> tuple[Config, 
     return prepare_to_run_without_spark(config, "sparkdl train"), None
 
 
-def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
-    """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
-    # The features are not known yet, so overrides that refer to them must wait.
+def _format_overrides(values: Mapping[str, Any]) -> list[str]:
+    return [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
+
+
+def _load_draft(args: argparse.Namespace) -> Config:
+    """Load the overrides that do not refer to the features, which are not known yet."""
     data_keys = ("train", "label", "format", "options", "weight", "valid", "defaults_version")
     prefixes = ("training.", "output.", "checkpoint.", *(f"data.{key}" for key in data_keys))
+    data = {"features": [""], "task": args.task, "label": needs_label(args) and LABEL}
     overrides = [override for override in args.set if override.startswith(prefixes)]
-    draft = load(None, overrides, defaults={"data": {"features": [""], **({"task": args.task} if args.task else {})}})
-    draft, spark = _start_spark_if_needed(draft, args.master)
-    check_output_paths(draft.output)
+    return load(None, overrides, defaults={"data": {key: value for key, value in data.items() if value}})
+
+
+def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
+    """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     table: dict[str, Any] = {}
     for override in args.set:
         apply_override(table, override, {}, "")
     keys = table.get("data", {})
+    draft, spark = _start_spark_if_needed(_load_draft(args), args.master)
+    check_output_paths(draft.output)
+    if implied := apply_layout(args, spark):
+        if not keys.keys().isdisjoint(SPLIT_KEYS) and implied.pop("valid", None):
+            log.warning("the folder's validation split is not used, because --set names other validation rows")
+        chosen = {f"data.{key}": value for key, value in implied.items() if key == "train" or key not in keys}
+        args.set = [*args.set, *_format_overrides(chosen)]
+        draft = _load_draft(args)
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
     given = given._replace(network=str(table.get("model", {}).get("name", "")).lower() or None)
     inferred, hints = infer_config(open_training_data(spark, draft.data), draft.data, given, COMMAND_LINE)
