@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import array
 import reprlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime, timedelta
+from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +30,15 @@ if TYPE_CHECKING:
     from sparkdl.data import DataSpec
 
 Record = dict[str, Any]
+
+# Spark looks up a value's exact type, and takes a subclass, such as a pandas Timestamp, for a struct of its attributes.
+_TO_STANDARD_TYPE: dict[type, Callable[[Any], Any]] = {
+    datetime: lambda value: datetime.combine(value.date(), value.timetz()),
+    date: lambda value: date(value.year, value.month, value.day),
+    timedelta: lambda value: timedelta(value.days, value.seconds, value.microseconds),
+    str: str.__str__,  # `str` would give the name of an enum's member
+    **{kind: kind for kind in (bool, int, float, bytes, Decimal)},
+}
 
 
 def convert_rdd(rdd: RDD[Any], spec: DataSpec | None, *, all_except: Collection[str] | None = None) -> DataFrame:
@@ -112,10 +123,12 @@ def _is_vector(value: Any) -> bool:
 
 def _to_python(value: Any) -> Any:
     """Convert NumPy scalars to Python's, and arrays and plain tuples to lists, since Spark takes no others."""
+    if type(value) in _TO_STANDARD_TYPE:
+        return value
     if hasattr(value, "asML"):  # the default model and Spark ML take no pyspark.mllib vectors
         return value.asML()
-    if isinstance(value, np.datetime64):
-        value = value.astype("datetime64[us]")  # nanoseconds would become an integer
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "Mm":
+        value = value.astype(f"{value.dtype.kind}8[us]")  # nanoseconds would become an integer
     if isinstance(value, np.ndarray | np.generic | array.array):
         value = value.tolist()
     if isinstance(value, dict):
@@ -123,8 +136,18 @@ def _to_python(value: Any) -> Any:
     if names := get_field_names(value):
         return T.Row(*names)(*map(_to_python, value))
     if not isinstance(value, list | tuple):
-        return value
+        return _to_standard_scalar(value)
     return list(value if set(map(type, value)) <= {int, float} else map(_to_python, value))
+
+
+def _to_standard_scalar(value: Any) -> Any:
+    """Convert an instance of a subclass to its standard type, and the missing values of pandas to None."""
+    if type(value).__name__ in ("NaTType", "NAType"):
+        return None
+    for base in type(value).__mro__:
+        if base in _TO_STANDARD_TYPE:
+            return _TO_STANDARD_TYPE[base](value)
+    return value
 
 
 def _infer_partition_types(records: Iterable[Record], inference: RddTypes | None = None) -> Iterator[Types | DataError]:

@@ -6,9 +6,12 @@ import json
 import subprocess
 import sys
 from collections import namedtuple
-from datetime import datetime
+from datetime import datetime, timedelta, timezone
+from enum import Enum
+from http import HTTPStatus
 
 import numpy as np
+import pandas as pd
 import pytest
 from pyspark.ml.linalg import Vectors
 from pyspark.mllib.linalg import Vectors as MLlibVectors
@@ -81,6 +84,12 @@ def test_types_come_from_all_rows(spark: SparkSession) -> None:
         (None, 1.0, [1.0, 2.0], None, (None,), None),
         ("a", 0.5, [0.5, None, 3.0], None, (1,), True),
     ]
+
+
+def test_pandas_times_keep_their_values(spark: SparkSession) -> None:
+    rows = pd.DataFrame({"seen": pd.to_datetime([None, "2024-05-06 07:08"]), "took": pd.to_timedelta(["90s", None])})
+    df = convert_frame(spark.sparkContext.parallelize(rows.to_dict("records"), 1))
+    assert df.collect() == [(None, timedelta(seconds=90)), (datetime(2024, 5, 6, 7, 8), None)]
 
 
 def test_parsed_json_supplies_nested_fields(spark: SparkSession) -> None:
@@ -158,6 +167,13 @@ def test_a_spark_context_needs_no_session(tmp_path) -> None:
         ([1.0, None], {"x": [1.0, None]}),
         (np.eye(2), {"x": [[1.0, 0.0], [0.0, 1.0]]}),
         (DENSE, {"x": DENSE}),
+        (Row(t=pd.Timestamp(0, tz=timezone.utc)), {"t": datetime(1970, 1, 1, tzinfo=timezone.utc)}),
+        ({"t": np.array([0, "NaT"], "M8[ns]")}, {"t": [datetime(1970, 1, 1), None]}),
+        ({"t": [np.timedelta64(10**9, "ns"), pd.Timedelta(-1, "s")]}, {"t": [timedelta(0, 1), timedelta(0, -1)]}),
+        (
+            {"a": [HTTPStatus.OK, pd.NA], "b": Enum("Size", {"S": "small"}, type=str).S},
+            {"a": [200, None], "b": "small"},
+        ),
     ],
 )
 def test_elements_become_python_values_by_column(element, expected) -> None:
