@@ -106,7 +106,8 @@ class DataSpec:
             unless the task needs none.
         label_unit: The unit or currency of a regression target that is text, such as "$". `fit` detects it.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
-            collects all tags from lists of strings.
+            collects all tags.
+        spaced_tags: Whether spaces separate the tags in a string without "|", ";" or ",". By default, `fit` detects it.
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "text_pairs",
             "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It selects the default loss. The
             first two yield to the task that a loss implies.
@@ -187,6 +188,7 @@ class DataSpec:
     label: str | tuple[str, ...] | None = None
     label_unit: str = field(default="", kw_only=True)
     tags: tuple[int | str, ...] = field(default=(), kw_only=True)
+    spaced_tags: bool | None = field(default=None, kw_only=True)
     columns: Mapping[str, Kind] = field(default_factory=dict, hash=False, kw_only=True)
     numbers: Number | None = field(default=None, kw_only=True)
     ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
@@ -595,7 +597,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         "valid_time",
     )
     unset = [name for name in optional if not table[name]]
-    unset += [name for name in ("target_statistics", "period_statistics") if table[name] is None]
+    unset += [name for name in ("target_statistics", "period_statistics", "spaced_tags") if table[name] is None]
     unset += {"statistics_budget_mb"}.intersection(omitted)
     for name in unset:
         del table[name]  # which keeps the model readable by releases without these keys
