@@ -16,10 +16,15 @@ from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import normalize_string, normalize_string_array, null_mask
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.text_labels import find_rows_with, is_missing_tag_list, split_tags
+from sparkdl.data.text_labels import SEPARATORS, find_rows_with, is_missing_tag_list, split_tags
 from sparkdl.errors import ConfigError
 
 log = logging.getLogger(__name__)
+
+
+def list_separators(spec: DataSpec) -> str:
+    """Return the characters that may separate the tags of a string, in order of precedence."""
+    return f"{SEPARATORS} " if spec.spaced_tags else SEPARATORS
 
 
 def encode_multi_hot_labels(
@@ -29,6 +34,7 @@ def encode_multi_hot_labels(
     problems: InvalidRowCollector,
     *,
     missing: Sequence[str] = (),
+    separators: str = SEPARATORS,
 ) -> Array:
     """Convert a column of label lists to a multi-hot matrix (N, len(tags)).
 
@@ -38,7 +44,7 @@ def encode_multi_hot_labels(
     lists, known = get_decoded_column(batch, name), pa.array(tags)
     problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
     if is_text(lists.type):
-        lists = _parse_tag_lists(name, lists, tags, missing, problems)
+        lists = _parse_tag_lists(name, lists, tags, missing, separators, problems)
     values = lists.flatten().cast(known.type)
     if isinstance(tags[0], str):
         values, known = normalize_string_array(values), normalize_string_array(known)
@@ -50,7 +56,12 @@ def encode_multi_hot_labels(
 
 
 def _parse_tag_lists(
-    name: str, texts: pa.Array, tags: Sequence[int | str], missing: Sequence[str], problems: InvalidRowCollector
+    name: str,
+    texts: pa.Array,
+    tags: Sequence[int | str],
+    missing: Sequence[str],
+    separators: str,
+    problems: InvalidRowCollector,
 ) -> pa.Array:
     """Convert strings to lists of the known tags. A string that is a known tag is not split, whatever it contains."""
     known = {normalize_string(str(tag)): tag for tag in tags}
@@ -59,9 +70,9 @@ def _parse_tag_lists(
     invalid = []
     for text in coded.dictionary.to_pylist():
         whole = normalize_string(text)
-        parts = (
-            [whole] if whole in known else None if whole and is_missing_tag_list(whole, missing) else split_tags(whole)
-        )
+        parts = [whole] if whole in known else None
+        if parts is None and not (whole and is_missing_tag_list(whole, missing)):
+            parts = split_tags(whole, separators)
         lists.append([known[part] for part in parts or () if part in known])
         if parts is None:
             invalid.append(text)
@@ -71,11 +82,21 @@ def _parse_tag_lists(
 
 
 def reuse_multilabel_classes(spec: DataSpec, initial_model_spec: DataSpec) -> DataSpec:
-    """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order."""
+    """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order.
+
+    The initial model also decides whether spaces separate tags.
+    """
     if not (spec.tags and initial_model_spec.tags):
         return spec
-    new = [tag for tag in spec.tags if tag not in initial_model_spec.tags]
-    if len(new) == len(spec.tags):
+    if spec.spaced_tags and any(" " in str(tag) for tag in initial_model_spec.tags):
+        return replace(spec, tags=initial_model_spec.tags, spaced_tags=initial_model_spec.spaced_tags)
+    tags = spec.tags
+    if initial_model_spec.spaced_tags and spec.spaced_tags is None:  # the new rows may be too few to show it
+        spec = replace(spec, spaced_tags=True)
+        tags = tuple(dict.fromkeys(word for tag in tags for word in str(tag).split()))
+    known = set(map(str, initial_model_spec.tags))
+    new = [tag for tag in tags if str(tag) not in known]
+    if len(new) == len(tags):
         raise ConfigError(
             "Fine-tuning cannot add multi-label classes, and the initial model predicts none of the tags in the new "
             f"data, such as {new[0]!r}. Train from scratch."

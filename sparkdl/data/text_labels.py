@@ -5,8 +5,10 @@ from __future__ import annotations
 import ast
 import json
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from enum import IntEnum
 
 import numpy as np
 import pyarrow as pa
@@ -24,6 +26,7 @@ NUMBERS_PER_WORD = 4  # a column with at least this many distinct numbers for ea
 LETTERED_CODE = r"^\d+(\pL|st|nd|rd|th)?$"  # such as the seat 13A, or 21st
 MAX_AMOUNT_CLASSES = 20  # up to this many labels such as "$9.99" or "1.5 L" are classes
 SEPARATORS = "|;,"  # of tags, in order of precedence
+COMBINATIONS_PER_TAG = 2  # which the eight points of the compass, such as "north east", do not exceed
 _QUOTED = r"""'(?:[^'\\]|\\[\\'nt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4})*'|"(?:[^"\\]|\\.)*\""""
 _QUOTED_LIST = re.compile(rf"[\[({{]\s*(?:(?:{_QUOTED})[\s,]*)*[\])}}]")  # NumPy prints no commas
 _CODE = re.compile(r"(?!YES$|NO$|TRUE$|FALSE$)[A-Z]{2,5}")
@@ -115,7 +118,8 @@ def split_tags(text: str, separators: str = SEPARATORS) -> list[str] | None:
     elif re.match(r"""[\[({]\s*['"]""", text):
         return None
     elif re.fullmatch(r"\[[^\[\]]*\]|\{[^{}]*\}", text):
-        parts = [part.strip(' "') for part in text[1:-1].split(",")]
+        separator = " " if " " in separators and "," not in text else ","
+        parts = [part.strip(' "') for part in text[1:-1].split(separator)]
     else:
         parts = next((text.split(each) for each in separators if each in text), [text])
     return [tag for tag in map(normalize_string, parts) if tag]
@@ -139,9 +143,9 @@ def is_missing_tag_list(label: str, missing: Collection[str]) -> bool:
     return label.strip() in missing or (missing == DataSpec.missing and label.strip() in MISSING_MARKERS)
 
 
-def collect_tags(labels: Collection[str], missing: Collection[str]) -> set[str]:
-    """Return the tags in a column with these distinct labels."""
-    separator = choose_separator(labels)
+def collect_tags(labels: Collection[str], missing: Collection[str], *, spaced: bool = False) -> set[str]:
+    """Return the tags in a column with these distinct labels. With `spaced`, the last choice is a space."""
+    separator = choose_separator(labels) or (" " if spaced else "")
     return {
         tag for label in labels if not is_missing_tag_list(label, missing) for tag in split_tags(label, separator) or ()
     }
@@ -160,6 +164,38 @@ def look_like_tag_lists(labels: Collection[str]) -> bool:
     later = {tag for tags in lists for tag in tags[1:]}
     if separator == "," and split_numbers_and_words(first | later):  # decimal commas or vectors
         return False
-    if 4 * sum(len(set(tags)) < len(tags) for tags in lists) >= len(lists):  # such as the genotypes 0|0 and 1|1
-        return False
-    return len(first | later) < len(lists) and not first.isdisjoint(later)
+    return not repeat_items(lists) and len(first | later) < len(lists) and not first.isdisjoint(later)
+
+
+def repeat_items(lists: Collection[Sequence[object]]) -> bool:
+    """Return whether many lists repeat an item, as multi-hot vectors and the genotypes 0|0 and 1|1 do, but no tags."""
+    return 4 * sum(len(set(items)) < len(items) for items in lists) >= len(lists)
+
+
+class Evidence(IntEnum):
+    """How strongly labels suggest that spaces separate tags."""
+
+    NONE = 0
+    WEAK = 1  # enough if the task is multi-label
+    LIKELY = 2  # enough for a warning
+    CLEAR = 3  # enough to choose the task
+
+
+def weigh_spaces(labels: Collection[str]) -> Evidence:
+    """Tell tags between spaces, as in "clear primary road", from names such as "golden retriever", by distinct labels.
+
+    Tags are few words in many combinations, and a list without its first or its last tag is often another label. Names
+    do not shorten at both ends: "very good" is beside "good", but not beside "very".
+    """
+    lists = {tuple(words) for label in labels if (words := split_tags(label, " "))}
+    longer = [words for words in lists if len(words) > 1]
+    if choose_separator(labels) or not longer or repeat_items(lists):
+        return Evidence.NONE
+    counts = Counter(word for words in lists for word in words)
+    are_integers = all(map(str.isdecimal, counts))
+    shorten = any(words[1:] in lists for words in longer) and any(words[:-1] in lists for words in longer)
+    combine = shorten or (are_integers and len(set(map(len, lists))) > 2)
+    if combine and len(lists) > len(counts):
+        return Evidence.CLEAR if len(lists) > COMBINATIONS_PER_TAG * len(counts) else Evidence.LIKELY
+    recur = 2 * sum(count > 1 for count in counts.values()) > len(counts)
+    return Evidence.WEAK if shorten or are_integers or recur else Evidence.NONE

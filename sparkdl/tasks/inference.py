@@ -5,13 +5,20 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
 
 from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
-from sparkdl.data.text_labels import look_like_tag_lists, split_numbers_and_words
+from sparkdl.data.text_labels import (
+    COMBINATIONS_PER_TAG,
+    Evidence,
+    look_like_tag_lists,
+    split_numbers_and_words,
+    weigh_spaces,
+)
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 
@@ -24,12 +31,19 @@ MAX_TEXT_LABELS = 10_000  # distinct strings that are inspected for numbers and 
 def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[Any]], family: str | None) -> Task:
     """Infer the task from the first label column's type and from batches of distinct labels.
 
-    `family` is "classification" or "regression" if the user has chosen one.
+    `family` is the task that the user has chosen, if any.
     """
+    if family == MULTILABEL.name:
+        return MULTILABEL
     has_several_columns = len(spec.label_columns) > 1
     has_tags = is_list(dtype) and is_text(dtype.value_type)
+    if is_list(dtype) and pa.types.is_integer(dtype.value_type) and family is None:
+        with suppress(pa.ArrowNotImplementedError):  # Arrow cannot list the distinct values of a list column
+            has_tags = _are_integer_tags(next(iter(batches), ()))
     if is_text(dtype) and not has_several_columns and family is None and spec.label not in spec.text:
         labels = _collect_strings(batches)
+        if weigh_spaces(labels) == Evidence.CLEAR:
+            return MULTILABEL
         if parts := split_numbers_and_words(labels):
             numbers, words = parts
             # A few labels such as 401.9 and V58.61 are codes.
@@ -47,6 +61,15 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     if is_regression:
         return REGRESSION
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
+
+
+def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:
+    """Return whether lists are sets of varying size, of integers that recur. Sequences of tokens repeat some."""
+    lists = {tuple(label) for label in labels if label}
+    values = [value for items in lists for value in items]
+    are_sets = all(len(set(items)) == len(items) for items in lists)
+    is_varying = len(set(map(len, lists))) > 1
+    return are_sets and is_varying and len(values) >= COMBINATIONS_PER_TAG * len(set(values))
 
 
 def _collect_strings(batches: Iterable[Sequence[Any]]) -> set[str]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 
@@ -23,21 +25,33 @@ from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.spec import SEGMENTATION
 from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.text_labels import collect_tags
+from sparkdl.data.text_labels import choose_separator, collect_tags, repeat_items, split_tags, weigh_spaces
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
-from sparkdl.tasks.registry import check_loss_suits_labels, choose_loss, choose_task, rules_out_classes, takes_classes
+from sparkdl.tasks.registry import (
+    applies_activation,
+    check_loss_suits_labels,
+    choose_loss,
+    choose_task,
+    rules_out_classes,
+    takes_classes,
+)
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
+log = logging.getLogger(__name__)
 
 MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row in the shards
 MAX_TAG_STRINGS = 1_000_000  # distinct lists written as strings, which the driver splits
+FIRST_LISTS = 100  # of integers, which show whether they are tags or multi-hot vectors
+SPARK_TAG_TYPES = {"string": pa.string(), "array<string>": pa.list_(pa.string())} | {
+    f"array<{size}int>": pa.list_(pa.int64()) for size in ("tiny", "small", "", "big")
+}
 BINARY_LABELS = {"0", "1", "0.0", "1.0", "true", "false"}
 
 
@@ -105,75 +119,124 @@ def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> t
         DataError: If a tag column has no tags or too many.
     """
     loss = choose_loss(spec, loss)
-    if choose_task(spec, loss).collects_tags(loss) and isinstance(spec.label, str) and not spec.tags:
-        expects_tags = loss is not None  # otherwise strings are classes
+    # The user's tags leave open how strings separate them.
+    is_open = not spec.tags or (spec.spaced_tags is None and not any(" " in str(tag) for tag in spec.tags))
+    if choose_task(spec, loss).collects_tags(loss) and isinstance(spec.label, str) and is_open:
         if is_spark_frame(data):
-            values = _collect_tags_on_spark(data, spec, expects_tags)
+            labels = _collect_labels_on_spark(data, spec, loss)
         else:
-            values = _collect_tags_locally(_read_label_column(data, spec, parse_text=expects_tags), spec, expects_tags)
-        if values is not None:
-            spec = replace(spec, tags=_build_multilabel_vocabulary(spec.label, values))
+            labels = _collect_labels_locally(_read_label_column(data, spec, parse_text=loss is not None), spec, loss)
+        if labels is not None:
+            spec = _add_tags(spec, labels)
     loss = choose_loss(spec, loss)
     check_loss_suits_labels(spec, loss)
     return spec, loss
 
 
-def _build_multilabel_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:
-    if len(values) > MAX_TAGS:
-        raise DataError(
-            f"column {name!r} has more than {MAX_TAGS:,} distinct tags. List those to predict in data.tags."
-        )
-    if not (tags := set(map(normalize_string, values)) - {""}):
-        raise DataError(f"column {name!r} must contain at least one tag, but all its lists are empty.")
-    return tuple(sorted(tags))
+class _Labels(NamedTuple):
+    """The distinct strings of a label column if it `is_written`, or else the distinct items of its lists."""
+
+    values: set[Any]
+    is_written: bool
 
 
-def _collect_tags_on_spark(df: DataFrame, spec: DataSpec, splits_text: bool) -> set[str] | None:
-    """Collect the tags of a Spark DataFrame, up to more than MAX_TAGS. Return None if its label holds no tags."""
+def _may_hold_tags(
+    dtype: pa.DataType, spec: DataSpec, loss: Loss | None, read_first: Callable[[], list[list[Any]]]
+) -> bool:
+    """Return whether a label column must be read for its tags. `read_first` gives its first lists."""
+    if is_text(dtype):
+        return loss is not None  # otherwise strings are classes
+    if spec.tags or not is_list(dtype):
+        return False
+    is_expected = loss is not None and (applies_activation(loss) or spec.task_name is not None)
+    if not (is_expected and pa.types.is_integer(dtype.value_type)):
+        return is_text(dtype.value_type)
+    lists = [items for items in read_first() if items]
+    values = {value for items in lists for value in items} - {None}
+    is_multi_hot = values <= {0, 1} and len(set(map(len, lists))) == 1
+    return not (values and (is_multi_hot or repeat_items(lists) or min(values) < 0))
+
+
+def _collect_labels_on_spark(df: DataFrame, spec: DataSpec, loss: Loss | None) -> _Labels | None:
+    """Collect the labels of a Spark DataFrame, up to more than their limit. Return None if they are no tags."""
     from pyspark.sql import functions as F
 
     from sparkdl.data.spark.columns import quote_column
     from sparkdl.spark.waits import watch_jobs
 
-    types = [dtype for column, dtype in df.dtypes if column == spec.label]
-    is_written = splits_text and types == ["string"]
-    if not is_written and types != ["array<string>"]:
+    types = [SPARK_TAG_TYPES.get(dtype, pa.null()) for column, dtype in df.dtypes if column == spec.label]
+    if len(types) != 1:
         return None
     label = quote_column(spec.label_name)
-    distinct = df.select(label if is_written else F.explode(label)).dropna().distinct()
-    with watch_jobs(df.sparkSession, "list the labels"):
-        values = {row[0] for row in distinct.limit((MAX_TAG_STRINGS if is_written else MAX_TAGS) + 1).collect()}
-    return _split_tag_strings(values, spec) if is_written else values
+    is_written = is_text(types[0])
 
+    def collect(column: Any, most: int, is_distinct: bool = False) -> list[Any]:
+        rows = df.select(column).dropna()
+        with watch_jobs(df.sparkSession, "list the labels"):
+            return [row[0] for row in (rows.distinct() if is_distinct else rows).limit(most).collect()]
 
-def _collect_tags_locally(batches: Iterable[pa.RecordBatch], spec: DataSpec, splits_text: bool) -> set[str] | None:
-    """Collect the tags of Arrow batches, up to more than MAX_TAGS. Return None if their label holds no tags."""
-    name = spec.label_name
-    values: set[str] | None = None
-    is_written = False
-    for batch in batches:
-        dtype = get_logical_type(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
-        is_written = splits_text and is_text(dtype)
-        if not (is_written or (is_list(dtype) and is_text(dtype.value_type))):
-            break
-        column = decode_arrow_encodings(batch[name])
-        values = values or set()
-        values.update((column if is_written else column.flatten()).unique().drop_null().to_pylist())
-        if len(values) > (MAX_TAG_STRINGS if is_written else MAX_TAGS):
-            break
-    return _split_tag_strings(values or set(), spec) if is_written else values
-
-
-def _split_tag_strings(labels: set[str], spec: DataSpec) -> set[str] | None:
-    """Return the tags in distinct strings, or None if the strings are the 0 and 1 of a single output."""
-    if BINARY_LABELS.issuperset(label.strip().lower() for label in labels.difference(spec.missing)):
+    if not _may_hold_tags(types[0], spec, loss, partial(collect, label, FIRST_LISTS)):
         return None
-    if len(labels) > MAX_TAG_STRINGS:
+    column, most = (label, MAX_TAG_STRINGS) if is_written else (F.explode(label), MAX_TAGS)
+    return _Labels(set(collect(column, most + 1, is_distinct=True)), is_written)
+
+
+def _collect_labels_locally(batches: Iterable[pa.RecordBatch], spec: DataSpec, loss: Loss | None) -> _Labels | None:
+    """Collect the labels of Arrow batches, up to more than their limit. Return None if they are no tags."""
+    name = spec.label_name
+    labels = None
+    for batch in batches:
+        if batch.schema.names.count(name) != 1:
+            break
+        column = decode_arrow_encodings(batch[name]).drop_null()
+        if not len(column):
+            continue
+        if labels is None and not _may_hold_tags(column.type, spec, loss, column[:FIRST_LISTS].to_pylist):
+            break
+        labels = labels or _Labels(set(), is_text(column.type))
+        labels.values.update((column if labels.is_written else column.flatten()).unique().drop_null().to_pylist())
+        if len(labels.values) > (MAX_TAG_STRINGS if labels.is_written else MAX_TAGS):
+            break
+    return labels
+
+
+def _add_tags(spec: DataSpec, labels: _Labels) -> DataSpec:
+    """Return the spec with the tags among the labels, unless they are the 0 and 1 of a single output."""
+    values = labels.values
+    if labels.is_written:
+        if BINARY_LABELS.issuperset(label.strip().lower() for label in values.difference(spec.missing)):
+            return spec
+        spec = _detect_spaced_tags(spec, values)
+        if spec.tags:
+            return spec
+        if len(values) > MAX_TAG_STRINGS:
+            raise DataError(
+                f"column {spec.label!r} has more than {MAX_TAG_STRINGS:,} distinct lists of tags. List the tags to "
+                "predict in data.tags, or convert the strings to lists."
+            )
+        values = collect_tags(values, spec.missing, spaced=bool(spec.spaced_tags))
+    if len(values) > MAX_TAGS:
         raise DataError(
-            f"column {spec.label!r} has more than {MAX_TAG_STRINGS:,} distinct lists of tags. List the tags to predict "
-            "in data.tags, or convert the strings to lists."
+            f"column {spec.label!r} has more than {MAX_TAGS:,} distinct tags. List those to predict in data.tags."
         )
-    return collect_tags(labels, spec.missing)
+    if not (tags := {normalize_string(tag) if isinstance(tag, str) else tag for tag in values} - {""}):
+        raise DataError(f"column {spec.label!r} must contain at least one tag, but all its lists are empty.")
+    return replace(spec, tags=tuple(sorted(tags)))
+
+
+def _detect_spaced_tags(spec: DataSpec, labels: set[str]) -> DataSpec:
+    """Set `spaced_tags` if the distinct strings suggest it, or else warn if only spaces could separate tags."""
+    if spec.spaced_tags is not None or choose_separator(labels):
+        return spec
+    if weigh_spaces(labels):
+        return replace(spec, spaced_tags=True)
+    if phrases := [label for label in labels if len(split_tags(label, " ") or ()) > 1]:
+        log.warning(
+            "column %r: a label such as %r is read as one tag. If spaces separate tags, set data.spaced_tags = true",
+            spec.label,
+            min(phrases)[:80],
+        )
+    return spec
 
 
 def _read_label_column(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.RecordBatch]:

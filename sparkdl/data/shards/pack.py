@@ -38,7 +38,7 @@ from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.long_values import VocabularyGuard
 from sparkdl.data.tabular.records import columns_to_structured_array
-from sparkdl.data.tags import encode_multi_hot_labels
+from sparkdl.data.tags import encode_multi_hot_labels, list_separators
 from sparkdl.data.text.values import (
     VariableLengthKind,
     join_payloads,
@@ -310,7 +310,9 @@ class _ShardFormatConverter:
             self._stored |= {"y": payloads, "y_hash": hashes}
             return to_fixed_binary(y)
         if self.label.kind == "tags":
-            return to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
+            separators = list_separators(self.spec)
+            y = encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing, separators=separators)
+            return to_fixed_binary(y)
         if self.label.kind == "list" and self.spec._label_length is not None:
             padded = pad_lists(get_decoded_column(batch, name), self.spec._label_length, LABEL_PADDING)
             batch = pa.record_batch({name: padded})

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text_labels import MAX_NAMED, look_like_tag_lists, split_numbers_and_words
+from sparkdl.data.text_labels import MAX_NAMED, Evidence, look_like_tag_lists, split_numbers_and_words, weigh_spaces
 from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ def _check_text_labels(spec: DataSpec, rows_per_label: Mapping[str, int]) -> Non
         cause = 'They are numbers stored as text: for regression, set data.task = "regression"'
         if words := ", ".join(map(repr, parts[1][:MAX_NAMED])):
             cause += f', and correct {words} or drop such rows with data.handle_invalid = "skip"'
-    elif look_like_tag_lists(labels):
+    elif look_like_tag_lists(labels) or weigh_spaces(labels) >= Evidence.LIKELY:
         cause = f"They look like lists of tags, such as {max(labels, key=len)[:80]!r}: to predict each tag, {tags}"
     elif len(single) > MAX_IRREGULAR_CLASSES:
         cause = (

@@ -11,6 +11,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.data import DataSpec
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
+from sparkdl.data.tags import list_separators
 from sparkdl.data.text_labels import split_tags
 from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
 
@@ -59,6 +60,7 @@ def _count_new_tags(rows: pa.Table, spec: DataSpec) -> int:
     counts = Counter[str]()
     for value in rows[spec.label_name].drop_null().to_pylist():
         if isinstance(value, str):
-            value = () if normalize_string(value) in (*known, *spec.missing) else split_tags(normalize_string(value))
+            text = normalize_string(value)
+            value = () if text in (*known, *spec.missing) else split_tags(text, list_separators(spec))
         counts.update({normalize_string(str(tag)) for tag in value if tag is not None} - known)
     return max(counts.values(), default=0)
