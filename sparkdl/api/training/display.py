@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -17,12 +17,16 @@ from sparkdl.api.training.recipes.selection import describe_network
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell
 from sparkdl.dashboard.collector import Collector
+from sparkdl.data import DataInfo
 from sparkdl.defaults.resolved import MAX_VALUE_CHARS, format_rows
 from sparkdl.train import Callback, Progress, Training
 from sparkdl.train.callbacks.progress import in_notebook
 from sparkdl.train.config import parse_listen_address
 
 log = logging.getLogger(__name__)
+
+MAX_LABEL_CHARS = 40
+MAX_LIST_CHARS = 300  # after which no further label is listed
 
 
 class FitProgressDisplay:
@@ -57,6 +61,7 @@ class FitProgressDisplay:
         self._progress.quiet |= self._cell is not None
         self.callbacks: Sequence[Callback] = (*callbacks, *own, self.collector)
         self._stack = ExitStack()
+        self._headers: list[Callable[[], str]] = []
 
     def __enter__(self) -> Self:
         self._stack.enter_context(self._progress)
@@ -74,9 +79,15 @@ class FitProgressDisplay:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
 
     def show_plan(self, plan: FitPlan) -> None:
-        """Show the chosen settings in the notebook cell, if there is one."""
+        """Show the classes, and in a notebook cell also the chosen settings."""
+        labels = format_labels(plan.fit_spec.info)
         if self._cell is not None:
-            self._cell.show_settings(str(plan), format_rows(plan.describe_settings(), MAX_VALUE_CHARS))
+            settings = format_rows(plan.describe_settings(), MAX_VALUE_CHARS)
+            self._cell.show_settings(str(plan), settings, labels=labels)
+        if labels and self._choices:
+            self._progress.write_notice(labels)
+        elif labels and threading.current_thread() is threading.main_thread():
+            self._add_header(partial(str, labels))
 
     def show_outcome(self, model: TrainedModel) -> None:
         """Show the saved epoch and the verdict of the finished fit."""
@@ -91,7 +102,17 @@ class FitProgressDisplay:
             self._cell.dashboard = line()
         elif self._setting is not True:
             line = partial(str, line())  # a configured address opens even if progress is quiet
-        self._progress.write_header_line(line)
+        self._add_header(line)
+
+    def _add_header(self, line: Callable[[], str]) -> None:
+        """Write a line before any further progress, so that a short fit in a log file stays silent."""
+        self._headers.append(line)
+        self._progress.write_header_line(self._pop_headers)
+
+    def _pop_headers(self) -> str:
+        lines = [line() for line in self._headers]
+        self._headers.clear()
+        return "\n".join(filter(None, lines))
 
     def _open_dashboard(self, host: str, port: int) -> str:
         """Start the dashboard server and return a line of text with its URL, or "" if nothing should be printed.
@@ -102,6 +123,22 @@ class FitProgressDisplay:
         url, new = board.serve(host, port)
         show_url = new or (in_notebook() and threading.current_thread() is threading.main_thread())
         return f"dashboard: {url}" if url and show_url else ""
+
+
+def format_labels(info: DataInfo) -> str:
+    """List the classes, tags or mask values with their training rows or pixels in a bounded line, or return ""."""
+    labels = info.spec.tags or info.classes
+    counts = info._label_summary.tag_rows or info.class_counts
+    noun = "tags" if info.spec.tags else "classes"
+    listed = ""
+    for k, label in enumerate(labels):
+        if len(listed) > MAX_LIST_CHARS:
+            listed += f", and {len(labels) - k:,} more"
+            break
+        listed += f", {label!r:.{MAX_LABEL_CHARS}}"  # `repr` escapes control characters
+        listed += f" ({counts[k]:,})" if counts else ""
+    unit = "pixels" if info.spec.has_masks else "rows"
+    return listed and f"{noun}{f' (training {unit})' if counts else ''}: {listed.removeprefix(', ')}"
 
 
 def title_network(net: Any) -> str:

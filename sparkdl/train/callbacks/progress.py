@@ -166,6 +166,7 @@ class Progress(Callback):
     def write_notice(self, text: str) -> None:
         """Write text even if the fit is too short to show any progress, unless the callback is quiet."""
         if not self.quiet:
+            self._close_progress_bars()
             ThrottledWriter(self._lines.stream).write(text)
 
     def write_header_line(self, line: Callable[[], str]) -> None:
