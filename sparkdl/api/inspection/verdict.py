@@ -19,8 +19,9 @@ class Verdict:
     The baseline is the task's constant prediction, such as the class frequencies or the mean of the training rows.
     Interrupted fits have no verdict, and neither do the results of `quantized` and `ensemble`, which see no data.
 
-    A verdict costs at most one job, which reads from each split up to 250,000 labels and the features of up to 5,000
-    rows. If no epoch measured the returned model, that job also scores it on up to 20,000 rows.
+    A verdict costs one job, which reads from each split up to 250,000 labels and the features of up to 5,000
+    rows. If no epoch measured the returned model, that job also scores it on up to 20,000 rows. A second job
+    reads that many rows if the metrics leave open whether the predicted labels are constant.
 
     Attributes:
         split: "valid" if the metrics are those of the validation rows, or "train" if the fit had none.
@@ -30,7 +31,8 @@ class Verdict:
         baseline: The same values for the baseline. Empty if the loss does not compare predictions with targets.
         beats_baseline: Whether the model is better by more than chance explains. On n rows, the loss or the task's
             primary metric must be lower by a share of 6/n (at least 0.1%, at most 10%), or the accuracy or the AUC
-            higher by 1.5/sqrt(n). None without a baseline.
+            higher by 1.5/sqrt(n). Masks and tags also need a higher mean IoU or F1 score, and a classifier that
+            `is_constant` needs that AUC or a loss that is 3% lower. None without a baseline.
         leaks: Feature columns that nearly determine the label on their own: predicting a row's label from another
             row with the same or an adjacent value removes 95% of the error of guessing, and 75% on the validation rows.
             The check covers numbers, categories and times in models with several columns.
@@ -50,6 +52,8 @@ class Verdict:
         later_curve: For slices of those rows, their days after the training rows, their loss, and the baseline's loss.
         is_by_time: Whether the validation rows are the latest ones.
         is_refitted: Whether the model was then trained again on all rows, so that `metrics` are of its predecessor.
+        is_constant: Whether a model with a better loss or AUC than the baseline predicts the same label for all sampled
+            rows or pixels.
     """
 
     split: str
@@ -72,6 +76,7 @@ class Verdict:
     later_curve: tuple[tuple[float, float, float], ...] = field(default=(), kw_only=True, repr=False)
     is_by_time: bool = field(default=False, kw_only=True)
     is_refitted: bool = field(default=False, kw_only=True)
+    is_constant: bool = field(default=False, kw_only=True)
     # The baseline's flat prediction. It is not saved.
     _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
@@ -98,6 +103,9 @@ class Verdict:
         caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
         if self.is_refitted:
             caveat = ", and was then trained again on all rows"
+        if self.is_constant:
+            finding[True] = "has better probabilities than the baseline, but always predicts the same label"
+            finding[False] = "always predicts the same label, and does not beat the baseline"
         subject = "the model" if self.bags == 1 else f"the first of the model's {self.bags} networks"
         if self.is_selected:
             subject = f"a trial network for the model's {self.bags} selected networks"
@@ -141,6 +149,7 @@ class Verdict:
             later_curve=tuple((float(a), float(b), float(c)) for a, b, c in data.get("later_curve", ())),
             is_by_time=bool(data.get("is_by_time")),
             is_refitted=bool(data.get("is_refitted")),
+            is_constant=bool(data.get("is_constant")),
         )
 
 

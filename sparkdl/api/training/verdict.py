@@ -15,6 +15,7 @@ from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
 from sparkdl.api.training._loss_groups import list_group_warnings
+from sparkdl.api.training._predicted_labels import CHANCE_SCORE, check_predicted_labels
 from sparkdl.api.training.baseline import choose_scoring_stride, predict_constant, score_baseline
 from sparkdl.api.training.quantiles import _evaluate_on_split
 from sparkdl.api.training.sample import Rows, collect_samples
@@ -32,7 +33,6 @@ log = logging.getLogger(__name__)
 # likelihood ratio of 20), and raises the accuracy or the AUC by up to about 1.5 / sqrt(n) (three standard errors).
 CHANCE_LOSS_ROWS = 6.0
 LOSS_MARGINS = (0.001, 0.1)
-CHANCE_SCORE = 1.5
 SCORES = ("accuracy", "auc")
 MAX_NAMED_LEAKS = 5
 STALE_LOSS_SHARE = 0.25  # of the baseline's loss
@@ -120,7 +120,7 @@ def _compute_verdict(
         prediction = predict_constant(task.model, info, train.labels.y, train.labels.w)
         verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))
     warnings = *_list_warnings(verdict, info.spec.label_name), *_check_batch_statistics(trained, verdict)
-    return replace(verdict, warnings=warnings)
+    return check_predicted_labels(replace(verdict, warnings=warnings), trained, shards, backend)
 
 
 def _check_batch_statistics(trained: TrainedModel, verdict: Verdict) -> Iterator[str]:
