@@ -729,8 +729,8 @@ class TrainedModel:
         """Build a self-contained HTML report of the model and its training.
 
         Args:
-            data: Optional labelled rows. A sample of up to 20,000 adds a confusion matrix, calibration, the worst
-                predictions and feature importance.
+            data: Optional labelled rows. A sample of up to 20,000 adds a few decoded inputs, a confusion matrix,
+                calibration, the worst predictions and feature importance.
 
         Returns:
             A report that displays in a notebook and has a `save` method.

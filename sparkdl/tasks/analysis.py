@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import colorsys
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -14,6 +16,7 @@ MAX_CLASS_NAME = 60  # characters
 CONFIDENCE_BINS = 10
 MAX_MISTAKES = 24
 MAX_POINTS = 400  # in the predicted-versus-actual plot
+HUE_STEP = (math.sqrt(5) - 1) / 2  # keeps the colors of any number of classes apart
 
 
 class ErrorAnalysis(NamedTuple):
@@ -61,3 +64,9 @@ def _summarize_classes(p: Array, actual: Array, names: list[str]) -> dict[str, A
     rows, right, total = (np.bincount(level, w, CONFIDENCE_BINS) for w in (None, predicted == actual, confidence))
     levels = [(total[i] / rows[i], right[i] / rows[i], int(rows[i])) for i in np.flatnonzero(rows)]
     return summary | {"calibration": [(round(float(a), 4), round(float(b), 4), n) for a, b, n in levels]}
+
+
+def choose_colors(count: int) -> Array:
+    """Return an RGB color for each class, followed by black for unlabeled pixels."""
+    colors = [colorsys.hsv_to_rgb(k * HUE_STEP % 1, 0.65, 0.95 - 0.2 * (k % 3)) for k in range(count)]
+    return (255 * np.array([*colors, (0, 0, 0)])).astype(np.uint8)

@@ -25,6 +25,12 @@ from sparkdl.train import Metric
 SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "mean": "--mean", "future": "--future"}
 
 
+class TrainingRows(NamedTuple):
+    """Rows from which a report shows a few inputs, but on which it does not evaluate the model."""
+
+    rows: Any
+
+
 class Network(NamedTuple):
     """A trained network: the model with its loss, and the flat parameter vector."""
 
@@ -297,8 +303,8 @@ class TaskLifecycle:
         return None
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
-        """Return the rows that a training job is tested on, and those that its report shows. Either may be None."""
-        return test, test
+        """Return the rows that a training job is tested on, and those that its report shows. The first may be None."""
+        return test, TrainingRows(train) if test is None else test
 
     # Retraining
 

@@ -28,11 +28,11 @@ MAX_TEXT = 60
 THUMBNAIL_PIXELS = 128
 
 
-def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
-    """Collect a uniform random sample of labelled rows, bounded by MAX_ROWS and MAX_BYTES."""
+def sample_rows(scorer: Scorer, data: Any, *, most: int = MAX_ROWS) -> pa.Table:
+    """Collect a uniform random sample of labelled rows, bounded by `most` and MAX_BYTES."""
     spec = scorer.data.evaluation_spec
     data = scorer._task.make_examples(data, spec)
-    limit = max(1, min(MAX_ROWS, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
+    limit = max(1, min(most, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
     if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
         limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
@@ -95,14 +95,18 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
         return {"rows": len(x)}
     worst = analysis.worst
     positions = np.flatnonzero(rows.usable)[worst]
-    if scorer.data.spec.image == "none" and takes_channels_first(scorer.model.net, x.shape[1:]):
-        x = np.moveaxis(x, 1, 3)
+    x = _move_channels_last(scorer, x)
     previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_row_previews(batch.take(pa.array(positions)))
     mistakes = [{**each, **row} for each, row in zip(analysis.mistakes, previews, strict=True)]
     for each in mistakes:
         if "masks" in each:
             each["masks"] = list(map(_encode_data_url, _shrink(each["masks"])))
     return {"rows": len(x), **analysis.summary, "mistakes": mistakes}
+
+
+def _move_channels_last(scorer: Scorer, x: Array) -> Array:
+    is_first = scorer.data.spec.image == "none" and takes_channels_first(scorer.model.net, x.shape[1:])
+    return np.moveaxis(x, 1, 3) if is_first else x
 
 
 def _format_row_previews(rows: pa.RecordBatch) -> list[dict[str, Any]]:

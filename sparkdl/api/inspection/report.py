@@ -14,12 +14,14 @@ import pyarrow as pa
 
 from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inspection._examples import CANDIDATES, describe_examples, find_shown_column
 from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
 from sparkdl.api.inspection.importance import _measure_importance
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.tasks.lifecycle import TrainingRows
 from sparkdl.tasks.registry import name_fit
 from sparkdl.train import History
 
@@ -69,17 +71,20 @@ def build_report(
     *,
     outcome: Mapping[str, Any] | None = None,
 ) -> ModelReport:
-    """Build the HTML report of a model's training history and, if `data` is given, its errors on that data."""
+    """Build the HTML report of a model's training history and, if `data` is given, a few inputs and its errors."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
         record = build_dashboard_data_from_history(name_fit(scorer.data.spec), history, about)
     record = {**record, **(outcome or {})}
-    if data is not None:
-        table = sample_rows(scorer, data)
-        record = {
-            **record,
-            "evaluation": analyze_errors(scorer, table) | {"importance": _compute_feature_importance(scorer, table)},
-        }
+    if data is not None and not isinstance(data, TrainingRows):
+        data = sample_rows(scorer, data)
+        record["evaluation"] = analyze_errors(scorer, data) | {"importance": _compute_feature_importance(scorer, data)}
+    if data is not None and (name := find_shown_column(scorer.data)):
+        try:
+            table = sample_rows(scorer, data.rows, most=CANDIDATES) if isinstance(data, TrainingRows) else data
+            record["examples"] = describe_examples(scorer, table, name)
+        except SparkdlError as e:
+            log.warning("the report shows no inputs: %s", e)
     return ModelReport((record,))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import colorsys
 import logging
 import math
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ from sparkdl.data.info import describe_view
 from sparkdl.data.spec import SEGMENTATION as NAME
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, PerPixel
-from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis
+from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis, choose_colors
 from sparkdl.tasks.classification import Classification, choose_classes
 from sparkdl.tasks.decoders import Decoder, OutputColumns
 from sparkdl.train.metrics import MeanIoU
@@ -27,7 +26,6 @@ log = logging.getLogger(__name__)
 
 SHOWN_IMAGES = 6
 VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
-HUE_STEP = (math.sqrt(5) - 1) / 2  # keeps the colors of any number of classes apart
 MASK_TYPE = pa.list_(pa.list_(pa.int32()))
 
 
@@ -106,7 +104,7 @@ class Segmentation(Classification):
         confusion = np.bincount((actual * count + chosen)[is_labeled], minlength=count**2).reshape(count, count)
         hits = confusion.diagonal()
         unions = confusion.sum(axis=0) + confusion.sum(axis=1) - hits
-        colors = _choose_colors(count)
+        colors = choose_colors(count)
         overlaps = [
             (str(data.classes[k]), round(float(hits[k] / unions[k]), 4), f"#{colors[k].tobytes().hex()}")
             for k in np.flatnonzero(unions)
@@ -144,12 +142,6 @@ class MaskDecoder(Decoder):
             masks = masks.astype(object)
             masks[is_invalid] = None
         return masks
-
-
-def _choose_colors(count: int) -> Array:
-    """Return an RGB color for each class, followed by black for unlabeled pixels."""
-    colors = [colorsys.hsv_to_rgb(k * HUE_STEP % 1, 0.65, 0.95 - 0.2 * (k % 3)) for k in range(count)]
-    return (255 * np.array([*colors, (0, 0, 0)])).astype(np.uint8)
 
 
 SEGMENTATION = Segmentation()

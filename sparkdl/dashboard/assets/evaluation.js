@@ -76,6 +76,27 @@ function comparisonTable({ comparison, baseline }) {
     h("tbody", {}, comparison.map(([name, ...values]) => h("tr", {}, h("th", { scope: "row" }, title(name)), values.map(cell)))));
 }
 
+/** A small plot of the channels of a recording, on a common scale. */
+function recordingPlot(lines) {
+  const [low, high] = [Math.min(...lines.flat()), Math.max(...lines.flat())];
+  const point = (value, i, line) => `${(160 * i) / (line.length - 1 || 1)},${58 - (56 * (value - low)) / (high - low || 1)}`;
+  return s("svg", { viewBox: "0 0 160 60", role: "img", "aria-label": `Values from ${formatNumber(low)} to ${formatNumber(high)}` },
+    lines.map((line, i) => s("polyline", { class: `line ${"abc"[i]}`, points: line.map(point).join(" ") })));
+}
+
+function examplesPanel() {
+  const root = h("section", { class: "card examples" });
+  const figure = (one) => h("figure", {}, one.image && h("img", { src: one.image, alt: "Image" }), one.mask && h("img", { src: one.mask, alt: "Mask" }),
+    one.lines && recordingPlot(one.lines), one.text && h("div", { class: "soft" }, one.text), h("figcaption", {}, h("b", {}, one.label)));
+  return {
+    root,
+    show({ examples = [] }) {
+      root.hidden = !examples.length;
+      root.replaceChildren(h("h2", {}, "Inputs and their labels"), h("div", { class: "pictures" }, examples.map(figure)));
+    },
+  };
+}
+
 function evaluationPanel() {
   const root = h("section", { class: "evaluation" });
   const card = (name, ...parts) => h("div", { class: "card" }, h("h2", {}, name), parts);

@@ -1,0 +1,96 @@
+"""A few decoded inputs with their labels, for the report."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inspection.error_analysis import (
+    _encode_data_url,
+    _encode_thumbnails,
+    _format_value,
+    _move_channels_last,
+    _shrink,
+)
+from sparkdl.data import DataInfo, Image
+from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.vision.decode import spark_image_to_array
+from sparkdl.data.vision.values import load_image_value
+from sparkdl.tasks.analysis import choose_colors
+
+MAX_EXAMPLES = 8
+CANDIDATES = 64  # rows among which different labels are chosen
+MAX_TEXT_CHARS = 240
+MAX_POINTS = 200
+MAX_CHANNELS = 3
+
+
+def find_shown_column(info: DataInfo) -> str | None:
+    """Return the feature whose examples a report shows: the only one, or else one with images."""
+    if len(info.spec.features) == 1:
+        return info.spec.features[0]
+    return next((name for name, kind in info.scoring_spec.columns.items() if isinstance(kind, Image)), None)
+
+
+def describe_examples(scorer: Scorer, table: pa.Table, name: str) -> list[dict[str, Any]]:
+    """Describe the feature `name` of some valid rows with different labels, as the network gets it before scaling."""
+    info = scorer.data
+    batch = table[:: math.ceil(len(table) / CANDIDATES)].combine_chunks().to_batches()[0]
+    if (rows := scorer.convert_labelled_batch_to_arrays(batch)) is None:
+        return []
+    batch = batch.filter(pa.array(rows.usable))
+    labels = [_describe_label(info, batch.slice(i, 1), y) for i, y in enumerate(rows.rows.y)]
+    # The first row of each label comes first, then the second of each.
+    shown = sorted(range(len(labels)), key=lambda i: labels[:i].count(labels[i]))[:MAX_EXAMPLES]
+    inputs = _describe_inputs(scorer, name, rows.rows.x[shown], get_decoded_column(batch, name).take(shown))
+    examples = [{**each, "label": labels[i]} for each, i in zip(inputs, shown, strict=False)]
+    if info.spec.has_masks:
+        masks = choose_colors(len(info.classes))[info.encode_stored_labels(_shrink(rows.rows.y[shown]))]
+        examples = [{**each, "mask": _encode_data_url(mask)} for each, mask in zip(examples, masks, strict=False)]
+    return examples
+
+
+def _describe_label(info: DataInfo, row: pa.RecordBatch, y: Array) -> str:
+    if info.spec.has_masks:
+        return _format_value(", ".join(map(str, np.unique(y))))
+    if info.spec.tags:
+        return ", ".join(_format_value(info.spec.tags[k]) for k in np.flatnonzero(y))[:MAX_TEXT_CHARS]
+    return ", ".join(_format_value(get_decoded_column(row, name)[0].as_py()) for name in info.spec.label_columns)[
+        :MAX_TEXT_CHARS
+    ]
+
+
+def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> list[dict[str, Any]]:
+    """Describe stored features x (N, ...) and their column's `values`. Return [] for numbers and vectors."""
+    info = scorer.data
+    if isinstance(info.scoring_spec.columns.get(name), Image):  # x may hold only embeddings
+        sources = map(load_image_value, values.to_pylist())
+        images = [spark_image_to_array(each, None) if isinstance(each, dict) else each for each in sources]
+        return _encode_thumbnails(info.encoders[name].processor(images))  # type: ignore[operator]
+    if x.ndim == 4:
+        return _encode_thumbnails(_move_channels_last(scorer, x))
+    if is_text(values.type):
+        return [{"text": (text or "")[:MAX_TEXT_CHARS]} for text in values.to_pylist()]
+    if not is_list(values.type):
+        return []
+    lists = values.to_pylist() if isinstance(info.preprocess, TableEncoder) else x.tolist()
+    return [_describe_list(items or []) for items in lists]
+
+
+def _describe_list(items: list[Any]) -> dict[str, Any]:
+    """Describe words as text, numbers (T, ...) as the lines of their first channels, and integers (T,) as both."""
+    tokens = [str(item) for item in items[:MAX_TEXT_CHARS] if isinstance(item, int | str)]
+    example: dict[str, Any] = {"text": " ".join(tokens)[:MAX_TEXT_CHARS]}
+    with suppress(TypeError, ValueError):  # words, or no steps
+        steps = np.array(items, np.float32).reshape(len(items), -1)
+        lines = np.nan_to_num(steps[:: math.ceil(len(steps) / MAX_POINTS), :MAX_CHANNELS].T)
+        example["lines"] = [[float(f"{value:.4g}") for value in line] for line in lines]
+    return example
