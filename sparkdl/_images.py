@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import io
 import math
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,8 +17,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, InvalidValueError, require_package
+from sparkdl.limits import MAX_FILE_PIXELS, MAX_JPEG_PIXELS
 
 Size = tuple[int, int]  # height and width
+PixelRange = tuple[float, float]  # the values that become black and white
 
 MODES = {1: "L", 3: "RGB", 4: "RGBA"}
 OWN_CHANNELS = {"1": 1, "L": 1, "LA": 4, "RGBA": 4}  # by Pillow mode; all other modes become RGB
@@ -40,20 +43,33 @@ SWAP_SIDES = ("TRANSPOSE", "ROTATE_270", "TRANSVERSE", "ROTATE_90")
 JPEG_FORMATS = ("JPEG", "MPO")
 OVERSHOOT = 0.1  # by which resampled floats may leave the range from 0 to 1
 MIN_BRIGHTNESS = 1 / 16  # of a guessed range, below which the image would be nearly black
+SHALLOW_FILE = re.compile(rb"(?s)\xff\xd8|\x89PNG.{20}[^\x10]")  # JPEG, and PNG of up to 8 bits
+# Pillow keeps the high byte of 16-bit colors. With the other byte order, it keeps the low byte. N is the machine's.
+DEEP_COLORS = re.compile(r"(RGB[AX]?;16)([BLN])")
+OTHER_BYTE_ORDER = {"B": "L", "L": "B", "N": "B" if np.little_endian else "L"}
+TOO_LARGE = f"its size exceeds limits of {MAX_FILE_PIXELS:,} pixels, or {MAX_JPEG_PIXELS:,} for JPEG. Reduce the image"
 
 
-def open_image(data: bytes, channels: int | None, *, legacy: bool = False) -> Any:
+def open_image(
+    data: bytes, channels: int | None, *, legacy: bool = False, pixel_range: PixelRange | None = None
+) -> Any:
     """Decode the first frame of an image file to an upright 8-bit Pillow image with 1, 3, 4 or its own channels.
+
+    `pixel_range` applies to files of more than 8 bits. Without it, the range is guessed from this image alone.
 
     Raises:
         ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
         DataError: If Pillow is not installed.
     """
-    return open_reduced_image(data, channels, None, legacy)[0]
+    return open_reduced_image(data, channels, None, legacy, pixel_range)[0]
 
 
 def open_reduced_image(
-    data: bytes, channels: int | None, find_scale: Callable[[Size], float] | None, legacy: bool
+    data: bytes,
+    channels: int | None,
+    find_scale: Callable[[Size], float] | None,
+    legacy: bool,
+    pixel_range: PixelRange | None = None,
 ) -> tuple[Any, Size]:
     """Decode like `open_image`, and also return the upright (height, width) of the file.
 
@@ -66,39 +82,40 @@ def open_reduced_image(
             size = file.size if is_turned else file.size[::-1]
             scale = find_scale(size)
             file.draft(None, (math.ceil(scale * file.width), math.ceil(scale * file.height)))
+        values = _load_deep_pixels(file, data) if pixel_range else None
         file.load()  # for TIFF, this applies the orientation and removes its tag
-        image = convert_channels(_to_8_bit(file, legacy), channels, legacy=legacy)
+        image = convert_channels(_to_8_bit(file, legacy, values, pixel_range), channels, legacy=legacy)
         image = image if legacy else _turn_upright(image, file)
         return image, size or image.size[::-1]
 
 
-def decode_mask(data: bytes) -> Array:
-    """Decode an image file to upright classes (H, W): its gray values, or the indices into its palette.
+def read_deep_pixels(data: bytes) -> Array | None:
+    """Return the values of an image file of more than 8 bits per channel, without alpha. None for any other image."""
+    if SHALLOW_FILE.match(data):
+        return None
+    with _open_file(data) as file:
+        return _load_deep_pixels(file, data)
 
-    Raises:
-        ValueError: If the file is damaged, is a JPEG, or has colors without a palette.
-    """
+
+def open_mask(data: bytes) -> tuple[Any, bool]:
+    """Decode a file to an upright Pillow image in its own mode. Also return whether its compression is lossy."""
     with _open_file(data) as file:
         file.load()
-        values = np.atleast_3d(np.asarray(_turn_upright(file, file)))
-    if file.format in JPEG_FORMATS:
-        raise InvalidValueError("JPEG's compression changes the classes. Save masks as PNG")
-    if file.mode.endswith("A") and np.ptp(values[:, :, -1]) == 0:
-        values = values[:, :, :-1]
-    with np.errstate(invalid="ignore"):
-        mask = values[:, :, :1].astype(np.int32)
-    if (values != mask).any():
-        raise InvalidValueError(f"a pixel must be one integer; got {file.mode} colors. Convert them to class numbers")
-    return mask[:, :, 0]
+        is_lossy = file.format in JPEG_FORMATS or (file.format == "WEBP" and b"VP8 " in data[:64])
+        return _turn_upright(file.copy(), file), is_lossy
 
 
 @contextlib.contextmanager
 def _open_file(data: bytes) -> Iterator[Any]:
-    """Open an image file, and convert the errors of the `with` block to ValueError."""
+    """Open an image file, and convert the errors of the `with` block to ValueError, except a lack of memory."""
     pillow = import_pillow()
     try:
         with pillow.Image.open(io.BytesIO(data)) as file:
+            if math.prod(file.size) > (MAX_JPEG_PIXELS if file.format in JPEG_FORMATS else MAX_FILE_PIXELS):
+                raise pillow.Image.DecompressionBombError
             yield file
+    except (pillow.Image.DecompressionBombError, pillow.Image.DecompressionBombWarning) as e:
+        raise InvalidValueError(TOO_LARGE) from e
     except pillow.UnidentifiedImageError:
         if data[4:11] in (b"ftyphei", b"ftypmif"):
             raise InvalidValueError("Pillow cannot decode HEIC files. Convert them to JPEG") from None
@@ -106,6 +123,8 @@ def _open_file(data: bytes) -> Iterator[Any]:
             f"not an image file: it begins with {data[:EXCERPT]!r}; expected PNG, JPEG or similar"
         ) from None
     except Exception as e:  # Pillow's decoders raise nearly anything on damaged bytes
+        if isinstance(e, MemoryError) or "out of memory" in str(e):
+            raise MemoryError from e
         raise InvalidValueError(f"the image cannot be decoded: {e}") from e
 
 
@@ -127,6 +146,7 @@ def import_pillow() -> Any:
     with require_package("Pillow", "Decoding images", DataError):
         import PIL
         import PIL.Image
+        import PIL.ImageFilter
     return PIL
 
 
@@ -151,13 +171,36 @@ def _turn_upright(image: Any, file: Any) -> Any:
     return image if operation is None else image.transpose(import_pillow().Image.Transpose[operation])
 
 
-def _to_8_bit(file: Any, legacy: bool) -> Any:
-    """Reduce an image to 8 bits per channel. Pillow's own conversion would clip at 255 instead of scaling."""
-    if not file.mode.startswith(("I", "F")):
+def _load_deep_pixels(file: Any, data: bytes) -> Array | None:
+    """Decode an open file to values (H, W) or (H, W, 3) if they have more than 8 bits."""
+    if file.mode.startswith(("I", "F")):
+        return np.asarray(file)
+    tiles = [_swap_byte_order(tile) for tile in file.tile]
+    if tiles == list(file.tile):
+        return None
+    with import_pillow().Image.open(io.BytesIO(data)) as low_bytes:
+        low_bytes.tile = tiles
+        return (np.asarray(file).astype(np.uint16) << 8 | np.asarray(low_bytes))[:, :, :3]
+
+
+def _swap_byte_order(tile: Any) -> Any:
+    """Change Pillow's instruction to decode 16-bit colors. Return any other as it is."""
+    raw_mode, *others = tile[3] if isinstance(tile[3], tuple) and tile[3] else (tile[3],)
+    if not (match := DEEP_COLORS.fullmatch(str(raw_mode))):
+        return tile
+    rebuild = getattr(tile, "_make", tuple)  # a named tuple from Pillow 11 on
+    return rebuild((*tile[:3], (match[1] + OTHER_BYTE_ORDER[match[2]], *others)))
+
+
+def _to_8_bit(file: Any, legacy: bool, deep: Array | None, pixel_range: PixelRange | None) -> Any:
+    """Reduce an image, whose `deep` pixels may be known, to 8 bits. Pillow would clip at 255 instead of scaling."""
+    if deep is None and not file.mode.startswith(("I", "F")):
         return file
-    values = np.asarray(file)
+    values = np.asarray(file) if deep is None else deep
     tags = {} if legacy else getattr(file, "tag_v2", {})
-    if file.mode.startswith("I;16") or (file.mode == "I" and file.format in ("PNG", "PPM")):
+    if pixel_range:
+        gray = _scale_from_range(values, *pixel_range)
+    elif file.mode.startswith("I;16") or (file.mode == "I" and file.format in ("PNG", "PPM")):
         bits = tags.get(BITS_TAG, (16,))[0]
         holds_8_bits = values.max() <= 255 and not legacy  # scaling would leave solid black
         gray = (values if holds_8_bits else values >> (bits - 8)).astype(np.uint8)
@@ -165,10 +208,21 @@ def _to_8_bit(file: Any, legacy: bool) -> Any:
         gray = _scale_from_guessed_range(values)
     if tags.get(PHOTOMETRIC_TAG) == WHITE_IS_ZERO:  # Pillow inverts only up to 8 bits
         gray = 255 - gray
-    if "transparency" in file.info and not legacy:
-        alpha = np.where(values == file.info["transparency"], 0, 255).astype(np.uint8)
-        return import_pillow().Image.fromarray(np.dstack([gray, alpha]))
+    if file.mode == "RGBA":
+        gray = np.dstack([gray, file.getchannel("A")])
+    elif "transparency" in file.info and not legacy:
+        is_opaque = np.atleast_3d(values != file.info["transparency"]).any(axis=2)
+        gray = np.dstack([gray, is_opaque * np.uint8(255)])
     return import_pillow().Image.fromarray(gray)
+
+
+def _scale_from_range(values: Array, low: float, high: float) -> Array:
+    """Divide the range into 256 equal levels, and clip the values outside it."""
+    if not np.isfinite(values).all():
+        raise InvalidValueError("pixels must be finite; got NaN or an infinity. Replace them")
+    levels = np.subtract(values, low, dtype=np.float64)
+    levels *= 256 / (high - low)
+    return np.asarray(levels.clip(0, 255, out=levels), np.uint8)
 
 
 def _scale_from_guessed_range(values: Array) -> Array:
@@ -183,6 +237,6 @@ def _scale_from_guessed_range(values: Array) -> Array:
     if low >= 0 and 65536 * MIN_BRIGHTNESS <= high < 65536:
         return np.asarray(values // 256, np.uint8)
     raise InvalidValueError(
-        f"float, signed and 32-bit pixels must span 0 to 1, 0 to 255 or 0 to 65535; got {low:g} to {high:g}. Rescale "
-        "the image"
+        f"float, signed and 32-bit pixels must span 0 to 1, 0 to 255 or 0 to 65535; got {low:g} to {high:g}. Set "
+        "data.pixel_range"
     )

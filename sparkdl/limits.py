@@ -6,9 +6,10 @@ out-of-memory crash.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.resources import available_memory, measure_process_headroom
 
 MIN_CHECKED_BYTES = 1 << 28  # less is never refused, which spares the measurement of free memory
@@ -31,12 +32,30 @@ MAX_LIST_LENGTH = 100_000
 MAX_BINS = 1_000_000
 MAX_EMBEDDING_DIM = 65_536
 MAX_SAMPLE_VALUES = 1 << 27  # product of data.shape; 1 GiB as float64
+MAX_RESIZED_SIDE = 4_096  # of a square with as many pixels as an image may be resized to
+MAX_FILE_PIXELS = 89_478_485  # of an image file, above which Pillow warns of a decompression bomb
+MAX_JPEG_PIXELS = 2 * MAX_FILE_PIXELS  # above which Pillow refuses any file; cameras exceed the lower limit
 
 MAX_CLASSES = 10_000
 MAX_LABEL_BYTES = 10_000
 MAX_CATEGORY_BYTES = 4 << 20
 MAX_VOCABULARY_BYTES = 256 << 20  # all columns together; the model's JSON can be four times larger
 MAX_RECORD_BYTES = 128 << 20  # one CSV row or JSON value
+
+
+class OutOfMemoryError(SparkdlError, MemoryError):
+    """An allocation has failed. This is no ValueError, so it never makes a row invalid."""
+
+
+@contextmanager
+def explain_memory_error(action: str) -> Iterator[None]:
+    """Give a MemoryError of the `with` block, which often has no text, a message that names the `action`."""
+    try:
+        yield
+    except MemoryError as error:
+        raise OutOfMemoryError(
+            f"Cannot allocate memory to {action}. Give the process more memory, or use fewer workers per host."
+        ) from error
 
 
 def check_limit(key: str, value: int, limit: int, *, lowest: int | None = None) -> None:

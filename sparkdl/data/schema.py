@@ -13,6 +13,7 @@ from typing import Literal
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._images import PixelRange
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
 from sparkdl.data._corrections import Corrections
@@ -70,6 +71,7 @@ class StorageField:
         pads: Whether lists are padded or cut at their start to fit `shape`.
         crop_fraction: Share of each side that is kept of a resized image.
         reduces_jpegs: Whether large JPEG files are decoded at a reduced size.
+        pixel_range: The values that become black and white in image files of more than 8 bits.
         payloads: What the shards store instead of an image's pixels: "originals" for random crops, or "files" where
             those are smaller.
     """
@@ -89,6 +91,7 @@ class StorageField:
     pads: bool = dataclasses.field(default=False, kw_only=True)
     crop_fraction: float = dataclasses.field(default=1.0, kw_only=True)
     reduces_jpegs: bool = dataclasses.field(default=False, kw_only=True)
+    pixel_range: PixelRange | None = dataclasses.field(default=None, kw_only=True)
     payloads: Literal["none", "files", "originals"] = dataclasses.field(default="none", kw_only=True)
     # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
     _is_legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
@@ -102,7 +105,8 @@ class StorageField:
     def view(self) -> ImageView:
         """How images or masks are fitted to `shape`."""
         size = (self.shape[0], self.shape[1]) if self.shape else None
-        return ImageView(size, self.channels, self.resize, self.crop_fraction, self._is_legacy, self.reduces_jpegs)
+        decoding = self._is_legacy, self.reduces_jpegs, self.pixel_range
+        return ImageView(size, self.channels, self.resize, self.crop_fraction, *decoding)
 
     @property
     def has_declared_shape(self) -> bool:
@@ -288,7 +292,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
         field = replace(field, crop_fraction=spec.crop_fraction or 1.0, reduces_jpegs=spec.reading.reduces_jpegs)
-        return replace(field, _is_legacy=not spec.reading.normalizes_images)
+        return replace(field, pixel_range=spec.pixel_range, _is_legacy=not spec.reading.normalizes_images)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)

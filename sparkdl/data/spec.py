@@ -139,6 +139,10 @@ class DataSpec:
         crop_fraction: Share of each side that is kept of a resized image. By default it is 1, or 0.875 for a classifier
             that trains with `RandomResizedCrop`, which is a resize to 256 pixels and a center crop of 224.
         channels: Convert images to 1, 3 or 4 channels.
+        pixel_range: The values that become black and white in image files of more than 8 bits, such as (0, 4095).
+            `fit` chooses it from a sample, except for a pretrained encoder.
+        palette: Whether the classes of masks with a palette are its "indices" or its "colors". `fit` chooses the
+            colors if the palettes of a sample contradict each other.
         handle_invalid: What to do with nulls, non-finite values, ragged lists and corrupt images. "error" raises,
             "skip" drops the rows, and "keep" passes null features as NaN and accepts non-finite ones.
         dtype: Training dtype. Integers are stored exactly and converted per batch.
@@ -204,6 +208,8 @@ class DataSpec:
     resize: Literal["none", "stretch", "crop"] = "none"
     crop_fraction: float | None = field(default=None, kw_only=True)
     channels: int | None = None
+    pixel_range: tuple[float, float] | None = field(default=None, kw_only=True)
+    palette: Literal["indices", "colors"] | None = field(default=None, kw_only=True)
     handle_invalid: Literal["error", "skip", "keep"] = "error"
     dtype: Literal["float32", "float64"] = "float32"
     valid_fraction: float = OverridableDefaultFloat(0.0)
@@ -238,6 +244,10 @@ class DataSpec:
     _crop_area: float | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
+    # The image options that were chosen from a sample, and yield to those of a stored model. They are not saved.
+    _guessed: tuple[str, ...] = field(
+        default=(), kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
     # The value of `valid_time` after which rows validate. It is not saved.
     _cutoff: float | None = field(default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
     _stored: _StoredOptions | None = field(
@@ -254,6 +264,7 @@ class DataSpec:
             ("image", self.image, ("none", "encoded", "spark")),
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
+            ("palette", self.palette, (None, "indices", "colors")),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
             ("defaults_version", self.defaults_version, VERSIONS),
             ("target_statistics", self.target_statistics, (None, True, False)),
@@ -375,6 +386,13 @@ class DataSpec:
         return self.task_name == SEGMENTATION
 
     @property
+    def _stretches_images(self) -> bool:
+        """Whether the label holds amounts, such as positions or counts, which a crop of the image would falsify."""
+        has_probabilities = self.tags or getattr(self._loss, "from_logits", False)
+        is_regression = self.label is not None and self.target == "values" and not has_probabilities
+        return is_regression and self.reading.preserves_images
+
+    @property
     def crop_area(self) -> float | None:
         """The mean share of an image's area in a fit's random resized crops. If set, the shards keep whole images."""
         return self._crop_area
@@ -423,7 +441,7 @@ class DataSpec:
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
         scaling = ("mean", "std", "target_mean", "target_std", "target_center", "target_width")
-        for name in ("features", "key", "text", "ambiguous", "lenient", "missing", "shape", *scaling):
+        for name in ("features", "key", "text", "ambiguous", "lenient", "missing", "shape", "pixel_range", *scaling):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, _to_tuple(value))
         columns: object = self.columns or {}
@@ -465,6 +483,9 @@ class DataSpec:
         check_limit("The product of data.shape", math.prod(self.shape or ()), MAX_SAMPLE_VALUES)
         if self.crop_fraction is not None and not 0.0 < self.crop_fraction <= 1.0:
             raise ConfigError(f"data.crop_fraction must be in (0, 1]; got {self.crop_fraction}. 1 keeps whole images.")
+        span = self.pixel_range
+        if span is not None and not (len(span) == 2 and -math.inf < span[0] < span[1] < math.inf):
+            raise ConfigError(f"data.pixel_range must be two finite, rising values, such as [0, 4095]; got {span}.")
         if not 0.0 <= self.valid_fraction < 1.0:
             raise ConfigError(f"data.valid_fraction must be in [0, 1); got {self.valid_fraction}.")
         for name, lowest in (("min_category_count", 1), ("category_dropout", 0), ("statistics_budget_mb", 0.01)):
@@ -590,6 +611,8 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         "arguments",
         "pad",
         "crop_fraction",
+        "pixel_range",
+        "palette",
         "lenient",
         "label_unit",
         "valid_time",

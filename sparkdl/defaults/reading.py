@@ -29,6 +29,8 @@ class ReadingOptions(NamedTuple):
         weighs_statistics: Whether sample weights count in the scaling and the bins of numbers and targets.
         splits_amounts: Whether strings with several units are also read as a number and the text around that number.
         forgives_guesses: Whether a string that does not fit a guessed kind is missing instead of invalid.
+        preserves_images: Whether deep pixels share one range, the palettes and edges of masks are checked, and a
+            regression sees whole images.
     """
 
     adapts_encodings: bool = False
@@ -47,6 +49,7 @@ class ReadingOptions(NamedTuple):
     weighs_statistics: bool = False
     splits_amounts: bool = False
     forgives_guesses: bool = False
+    preserves_images: bool = False
 
 
 READING = VersionTable(
@@ -74,5 +77,6 @@ READING = VersionTable(
             "splits_amounts": True,
             "forgives_guesses": True,
         },
+        9: {"preserves_images": True},
     },
 )

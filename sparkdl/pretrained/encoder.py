@@ -231,7 +231,8 @@ class Encoder:
     def to_tensors(self) -> dict[str, Array]:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""
         record = {"format_version": FORMAT_VERSION, "name": self.name, "revision": self.revision}
-        record |= {"net": nn.encode(self.net), "processor": asdict(self.processor), "configs": self.configs}
+        processor = asdict(self.processor) if isinstance(self.processor, Tokenizer) else self.processor._to_record()
+        record |= {"net": nn.encode(self.net), "processor": processor, "configs": self.configs}
         tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
         for name, value in self.weights.items():
             if isinstance(value, Int8Matrix):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import numpy as np
 
-from sparkdl._images import convert_channels, open_image
+from sparkdl._images import PixelRange, convert_channels, open_image
 from sparkdl._typing import Array
 from sparkdl.errors import DataError
+from sparkdl.limits import explain_memory_error
 from sparkdl.pretrained._extra import import_optional_module
 
 MAX_ASPECT_RATIO = 20  # narrower images are cropped before they are enlarged, which bounds their memory
@@ -31,6 +32,8 @@ class ImageProcessor:
         squash: Scale both sides to `shorter_side` before the center is cropped.
         round_offset: Round the offset of the crop, as torchvision does. transformers rounds it down.
         legacy: Ignore the EXIF orientation and drop transparency, as models up to sparkdl 0.2.0 expect.
+        pixel_range: The values that become black and white in files of more than 8 bits. By default, it is guessed for
+            each file.
     """
 
     size: int
@@ -39,12 +42,17 @@ class ImageProcessor:
     squash: bool = field(default=False, kw_only=True)
     round_offset: bool = field(default=False, kw_only=True)
     legacy: bool = field(default=False, kw_only=True)
+    pixel_range: PixelRange | None = field(default=None, kw_only=True)
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "pixel_range", self.pixel_range and tuple(self.pixel_range))  # JSON has a list
+
+    @explain_memory_error("decode and resize images for the encoder")
     def __call__(self, images: Sequence[bytes | Array | None]) -> Array:
         pixels = np.zeros((len(images), self.size, self.size, 3), np.uint8)
         for i, image in enumerate(images):
             if image is not None:
-                pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy)))
+                pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy, self.pixel_range)))
         return pixels
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -68,6 +76,10 @@ class ImageProcessor:
         top = to_integer((image.height - height) / 2)
         return image.crop((left, top, left + width, top + height))
 
+    def _to_record(self) -> dict[str, Any]:
+        """Return the settings to store, without an unset key that earlier releases reject."""
+        return {key: value for key, value in asdict(self).items() if value or key != "pixel_range"}
+
     @classmethod
     def _from_record(cls, record: Mapping[str, Any]) -> ImageProcessor:
         """Rebuild a stored processor. Releases up to 0.2.0 did not store `legacy`."""
@@ -79,7 +91,7 @@ class ImageProcessor:
         return ImageProcessor(self.size, shorter_side, self.resample, legacy=True)
 
 
-def _open_rgb(value: bytes | Array, legacy: bool) -> Any:
+def _open_rgb(value: bytes | Array, legacy: bool, pixel_range: PixelRange | None) -> Any:
     """Convert an image file or a pixel array to an RGB Pillow image."""
     pillow = import_optional_module("PIL.Image")
     if isinstance(value, np.ndarray):
@@ -88,6 +100,6 @@ def _open_rgb(value: bytes | Array, legacy: bool) -> Any:
         image = pillow.fromarray(value[:, :, 0] if value.shape[2:] == (1,) else value)
         return convert_channels(image, 3, legacy=legacy)
     try:
-        return open_image(value, 3, legacy=legacy)
+        return open_image(value, 3, legacy=legacy, pixel_range=pixel_range)
     except ValueError as e:
         raise DataError(f"The encoder cannot decode an image: {e}.") from e

@@ -65,7 +65,7 @@ def summarize_error(error: BaseException) -> str:
         return detail
     causes = JAVA_ERROR.findall(text)
     cause = causes[-1].strip() if causes else text.strip().split("\n\n")[0]
-    if file := READ_ERROR.search(text):
+    if (file := READ_ERROR.search(text)) and OUT_OF_MEMORY not in text:
         return f"{file[1]} cannot be read. It may be damaged, incomplete or in another format. ({cause})"
     if OUT_OF_MEMORY in text and not HOST.search(text):  # no task has failed
         return f"Spark's driver ran out of memory ({cause}). {MEMORY_ADVICE}"

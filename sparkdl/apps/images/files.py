@@ -1,4 +1,4 @@
-"""Recognizing a column of image files, and choosing the size to which they are decoded."""
+"""Recognizing a column of image files, and choosing how they and their masks are decoded."""
 
 from __future__ import annotations
 
@@ -6,21 +6,28 @@ import logging
 import math
 import pickle
 import statistics
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Literal
+from functools import cache, partial
+from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
+from sparkdl._images import open_reduced_image, read_deep_pixels
 from sparkdl._typing import Shape
-from sparkdl.api.sources import Source
+from sparkdl.api.sources import Source, is_spark_frame
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
 from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.vision.decode import decode_image, spark_image_to_array
+from sparkdl.data.vision.decode import spark_image_to_array
+from sparkdl.data.vision.masks import decode_mask, have_conflicts
+from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
+from sparkdl.data.vision.views import ANY_RANGE
+from sparkdl.defaults.reading import READING
 from sparkdl.errors import ConfigError
+from sparkdl.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 
 log = logging.getLogger(__name__)
@@ -30,6 +37,9 @@ SAMPLE_IMAGES = 128
 SAMPLE_BYTES = 1 << 25
 MAX_SAMPLE_ROWS = 100_000
 CROP_FRACTION = 224 / 256
+
+Rows = list[Sequence[Any]]
+T = TypeVar("T")
 
 
 def describe_images(
@@ -44,39 +54,56 @@ def describe_images(
     if not (is_spark or holds_image_files(kind)) or (known is not None and len(known.shape) != 3):
         return spec
     may_be_categories = is_text(kind) and not spec.has_masks and spec.shape is None
-    if max_side is None and (is_declared or may_be_categories):
+    if not is_declared and ((max_side is None and may_be_categories) or (spec.shape and len(spec.shape) != 3)):
         return spec
-    if spec.shape is not None and (is_declared or len(spec.shape) != 3):
+    is_settled = is_declared and (max_side is None or spec.shape is not None)
+    compares = READING.select_requested(spec).preserves_images and not is_spark
+    is_local = not is_spark_frame(source.rows)
+    if is_settled and not (compares and is_local):  # which spares a Spark job; reading the rows warns instead
         return spec
-    values = [row[0] for row in source.sample_rows(spec.features, FIRST_IMAGES)]
-    shapes = list(_measure_images(values, spec.shape))
+    labels = source.get_fields(spec.label_columns)
+    masks = [f.name for f in labels if compares and spec.has_masks and holds_image_files(get_logical_type(f.type))]
+    first = source.sample_rows([*spec.features, *masks], FIRST_IMAGES)
+    spaced = cache(partial(_sample_spaced_rows, source, [*spec.features, *masks], first))
+    measure = partial(_measure_image, declared=spec.shape)
+    shapes = list(_read_files(first, 0, measure))
+    if not shapes:
+        return spec
     sizes = {shape[:2] if spec.channels else shape for shape in shapes}
-    if not shapes or (is_declared and len(sizes) == 1):
-        return spec
+    keeps_size = is_settled or (is_declared and len(sizes) == 1)
     shape = spec.shape or (known.shape if known else None)
+    if compares:
+        is_free = is_local or (shape is None and not keeps_size)
+        spec = _choose_decoding(
+            spec, spaced() if is_free or any(x.size for x in _read_files(first, 0, read_deep_pixels)) else first
+        )
+    if keeps_size:
+        return spec
     if shape is None:
-        # Rows are often sorted by class, so the first images need not be typical.
-        count = min(SAMPLE_BYTES * len(values) // len(pickle.dumps(values)), MAX_SAMPLE_ROWS)
-        rows = source.sample_rows(spec.features, max(count, FIRST_IMAGES))
-        spaced = (row[0] for row in rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)])
-        shape = _choose_shape(list(_measure_images(spaced, None)) or shapes, max_side or MAX_IMAGE_SIDE, spec.channels)
-    has_arrays = any(unnest(get_logical_type(field.type))[0] for field in source.get_fields(spec.label_columns))
+        shapes = list(_read_files(spaced(), 0, measure)) or shapes
+        shape = _choose_shape(shapes, max_side or MAX_IMAGE_SIDE, spec.channels)
+    has_arrays = any(unnest(get_logical_type(field.type))[0] for field in labels)
     resize = _choose_resize(spec, known, spec.has_masks or (has_arrays and not spec.tags))
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
-    return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize)
+    guessed = (*spec._guessed, "resize") if spec.resize == "none" else spec._guessed
+    return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize, _guessed=guessed)
 
 
 def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
     """Return the spec with the region of each image that is scored. A stored model, `known`, keeps its own.
 
     Raises:
-        ConfigError: If `crop_fraction` is set, but the features are not images that are resized.
+        ConfigError: If `crop_fraction` is set, but the features are not images that are resized, or if images
+            are resized to too many pixels.
     """
     if spec.crop_fraction is not None and (spec.image == "none" or spec.shape is None):
         raise ConfigError(
             f"data.crop_fraction applies to image files with a data.shape; got {spec.crop_fraction} for "
             f"{list(spec.features)}. Remove it, or set data.image and data.shape."
         )
+    if spec.shape is not None and spec.resize != "none":
+        check_limit("The height times the width in data.shape", math.prod(spec.shape[:2]), MAX_RESIZED_SIDE**2)
+    spec = _revise_guesses(spec, known)
     fraction = spec.crop_fraction or (known.spec.crop_fraction if known else None)
     if spec.shape is None or not (fraction or spec.crop_area):
         return spec
@@ -87,25 +114,67 @@ def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
     return replace(spec, resize=_choose_resize(spec, known, spec.has_masks), crop_fraction=fraction)
 
 
+def _revise_guesses(spec: DataSpec, known: DataInfo | None) -> DataSpec:
+    """Let the loss and a stored model overrule a sample, which for a PyTorch module precedes them."""
+    options: dict[str, Any] = {}
+    for name in ("pixel_range", "palette"):
+        stored = getattr(known.spec, name) if known else None
+        is_open = name in spec._guessed or getattr(spec, name) is None
+        if is_open and (stored or not spec.reading.preserves_images):
+            options[name] = stored
+    if "resize" in spec._guessed:
+        options["resize"] = _choose_resize(replace(spec, resize="none"), known, spec.resize == "stretch")
+    return replace(spec, **options, _guessed=())
+
+
 def _choose_resize(spec: DataSpec, known: DataInfo | None, needs_whole_image: bool) -> Literal["crop", "stretch"]:
     """Return the declared or stored mode. Otherwise crop, unless the label, such as a mask, covers the whole image."""
     for each in (spec, known.spec if known else spec):
         if each.resize != "none":
             return each.resize
-    return "stretch" if needs_whole_image else "crop"
+    return "stretch" if needs_whole_image or spec._stretches_images else "crop"
 
 
-def _measure_images(values: Iterable[Any], declared: Shape | None) -> Iterator[Shape]:
-    """Yield the shape of each value that is an image. The others are reported when all rows are read."""
-    for value in values:
+def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Rows:
+    """Sample more rows than the `first`, which need not be typical, since rows are often sorted by class."""
+    size = len(pickle.dumps([value for row in first for value in row]))
+    rows = source.sample_rows(names, max(min(SAMPLE_BYTES * len(first) // size, MAX_SAMPLE_ROWS), FIRST_IMAGES))
+    return rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)]
+
+
+def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
+    """Add the range of deep pixels and the meaning of palettes, from rows of an image and possibly a mask."""
+    options: dict[str, Any] = {}
+    if spec.pixel_range is None and (span := choose_pixel_range(_read_files(rows, 0, read_deep_pixels))):
+        log.info("the images have more than 8 bits, and are scaled from %g to %g. See data.pixel_range", *span)
+        options["pixel_range"] = span
+    if spec.palette is None and len(rows[0]) > 1:
+        swatches = {swatch for mask in _read_files(rows, 1, decode_mask) for swatch in mask.swatches}
+        colors_repeat = len({swatch.color for swatch in swatches}) <= len(rows)  # or else they are drawn at random
+        if colors_repeat and have_conflicts(swatches):
+            log.info("the palettes of the masks differ, so each color is one class. See data.palette")
+            options["palette"] = "colors"
+    return replace(spec, **options, _guessed=(*spec._guessed, *options))
+
+
+def _read_files(rows: Rows, column: int, read: Callable[[Any], T | None]) -> Iterator[T]:
+    """Yield the results of `read` for the images in a column. Other values are reported when all rows are read."""
+    for value in (row[column] for row in rows):
         if isinstance(value, str) and not IMAGE_NAME.fullmatch(value):
             continue
-        with suppress(TypeError, ValueError):
+        with suppress(TypeError, ValueError), explain_memory_error("decode an image"):
             content = load_image_value(value.asDict() if hasattr(value, "asDict") else value)
-            if isinstance(content, dict):
-                yield spark_image_to_array(content, None).shape
-            elif IMAGE_SIGNATURE.match(content) and len(content) != math.prod(declared or ()):  # or else raw pixels
-                yield decode_image(bytes(content), None).shape
+            if (result := read(bytes(content) if isinstance(content, bytearray) else content)) is not None:
+                yield result
+
+
+def _measure_image(content: Any, declared: Shape | None) -> Shape | None:
+    if isinstance(content, dict):
+        return spark_image_to_array(content, None).shape
+    if not IMAGE_SIGNATURE.match(content) or len(content) == math.prod(declared or ()):  # raw pixels
+        return None
+    image, size = open_reduced_image(content, None, lambda size: 1 / max(size), False, ANY_RANGE)
+    return *size, len(image.getbands())
 
 
 def _choose_shape(shapes: list[Shape], max_side: int, channels: int | None) -> Shape:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -12,15 +13,18 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._images import Size, decode_mask
+from sparkdl._images import Size
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.normalize import null_mask
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.hashing import hash_rows
-from sparkdl.data.stats.invalid_rows import NOT_A_MASK, NOT_AN_IMAGE, InvalidRowCollector
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.invalid_rows import NOT_A_MASK, NOT_AN_IMAGE, ROUNDED, InvalidRowCollector
 from sparkdl.data.vision import payloads
 from sparkdl.data.vision.decode import spark_image_to_array
+from sparkdl.data.vision.masks import decode_mask
+from sparkdl.data.vision.ranges import check_pixel_range
 from sparkdl.data.vision.values import describe_image_value, load_image_value
 from sparkdl.data.vision.views import Box, get_size
 from sparkdl.errors import InvalidValueError
@@ -52,6 +56,7 @@ def read_images(field: StorageField, values: pa.Array, problems: InvalidRowColle
         content = load_image_value(values[row].as_py()) or b""
         source = content if isinstance(content, bytes) else spark_image_to_array(content, None)
         pixels, size = view.render(source)
+        check_pixel_range(source, field.pixel_range, field.name, row, problems)
         if field.payloads == "none":
             return pixels, b"", size, 0
         if size == get_size(pixels):  # such files train the same model as arrays
@@ -68,16 +73,25 @@ def read_images(field: StorageField, values: pa.Array, problems: InvalidRowColle
 
 
 def read_masks(
-    field: StorageField, values: pa.Array, problems: InvalidRowCollector, image_sizes: Mapping[int, Size]
+    field: StorageField,
+    values: pa.Array,
+    problems: InvalidRowCollector,
+    image_sizes: Mapping[int, Size],
+    spec: DataSpec,
 ) -> DecodedColumn:
     """Read files, paths or lists of classes, and fit them to the network as their images are fitted."""
     view = field.view
+    decode = partial(decode_mask, by_color=spec.palette == "colors", finds_blends=spec.reading.preserves_images)
 
     def read(row: int) -> tuple[Array, bytes, Size, int]:
         if is_list(values.type):
             mask = _convert_lists(values[row].values, image_sizes.get(row))
         else:
-            mask = decode_mask(load_image_value(values[row].as_py()) or b"")
+            value = values[row].as_py()
+            mask, swatches, is_rounded = decode(load_image_value(value) or b"")
+            problems.swatches.update(swatches)
+            if is_rounded:
+                problems.add(field.name, ROUNDED, np.array([row]), describe_image_value(value), keep=True)
         size = get_size(mask)
         height, width = image_sizes.get(row, size)
         # Each side of a mask at another resolution may have been rounded.

@@ -161,6 +161,7 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
         x, field = read_columns_as_matrix(field, batch, problems)
     stats = DatasetStats()
     stats.add_invalid_rows(problems)
+    stats._log_notices(packing)
     text = format_row_errors(stats, packing)
     if text is not None:
         raise DataError(text)
@@ -183,6 +184,7 @@ def labeled_batch_to_arrays(
     packed = packer.convert_batch(batch)
     if corrections := packer.stats._label_stats.correct_formats(packing._corrections):
         return labeled_batch_to_arrays(batch, replace(packing, _corrections=corrections), start)
+    packer.stats._log_notices(packing)
     if text := format_row_errors(packer.stats, packing):
         raise DataError(text)
     if packed is None:
@@ -306,7 +308,7 @@ class _ShardFormatConverter:
             batch = task.make_targets(batch, self.spec)
         if self.label.kind == "mask":
             masks = get_decoded_column(batch, name)
-            y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes)
+            y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes, self.spec)
             self._stored |= {"y": payloads, "y_hash": hashes}
             return to_fixed_binary(y)
         if self.label.kind == "tags":

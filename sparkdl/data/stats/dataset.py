@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -14,7 +15,9 @@ from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.stats.invalid_rows import (
+    NOTICES,
     OUTSIDE_DOMAIN,
+    UNSCALED,
     Found,
     InvalidRowCollector,
     InvalidRowSummary,
@@ -28,9 +31,12 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text_labels import NOT_A_NUMBER
+from sparkdl.data.vision.masks import Swatch, have_conflicts
 from sparkdl.limits import MAX_CLASSES
 
 __all__ = ["MAX_LABELS", "DatasetStats", "StatisticsInputBatch", "describe_invalid_rows", "format_row_errors"]
+
+log = logging.getLogger(__name__)
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
@@ -78,6 +84,7 @@ class DatasetStats:
         self.rows = self.dropped = self.weighed = 0
         self.found: Found = {}
         self.sizes: Sizes = {}
+        self._swatches: set[Swatch] = set()
         self.shapes: set[tuple[Shape, Shape]] = set()
         self.labels: dict[Any, int] | None = {}
         self.moments: Moments | None = None
@@ -93,6 +100,22 @@ class DatasetStats:
         self.dropped += int(findings.bad.sum())
         merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
+        if not have_conflicts(self._swatches):  # one is enough, which bounds the set
+            self._swatches |= findings.swatches
+
+    def _log_notices(self, packing: RowStorageSpec) -> None:
+        """Warn of what decoding has changed in usable rows, and remove those findings, in place."""
+        spec = packing.spec
+        for column, notice in sorted(key for key in self.found if key[1] in NOTICES):
+            found = self.found.pop((column, notice))
+            if notice != UNSCALED or spec.reading.preserves_images:
+                log.warning("column %r: %d row(s) %s. First example: %s", column, found.rows, notice, found.text)
+        if spec.palette is None and have_conflicts(self._swatches):
+            log.warning(
+                "column %r: the palettes of the masks differ, and their indices are read as classes. If one color is "
+                'one class, train with data.palette = "colors". Otherwise set it to "indices"',
+                spec.label,
+            )
 
     def update_from_batch(
         self, packing: RowStorageSpec, rows: StatisticsInputBatch, train_mask: Array, sign: int = 1
@@ -191,6 +214,7 @@ class DatasetStats:
         self._merge_sample_shape_counts(other.sizes)
         self._update_group_key_hash_range(*other.split_extent)
         self.shapes |= other.shapes
+        self._swatches |= other._swatches
         self._merge_label_counts(other.labels)
         self._label_stats.merge(other._label_stats)
         if self.moments is None:
@@ -217,6 +241,7 @@ class DatasetStats:
                 "split_extent": self.split_extent,
                 "found": [[*key, *finding] for key, finding in self.found.items()],
                 "sizes": [[*key, *finding] for key, finding in self.sizes.items()],
+                "swatches": sorted(self._swatches),
                 "shapes": sorted(self.shapes),
                 "labels": None if self.labels is None else sorted(self.labels.items()),
                 "label_stats": self._label_stats.to_json(),
@@ -235,6 +260,7 @@ class DatasetStats:
         new._update_group_key_hash_range(*data["split_extent"])
         new.found = {(column, reason): InvalidRowSummary(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): InvalidRowSummary(*rest) for column, shape, *rest in data["sizes"]}
+        new._swatches = {Swatch(*swatch) for swatch in data.get("swatches", ())}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new._label_stats = LabelStats.from_json(data["label_stats"])

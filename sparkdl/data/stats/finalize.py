@@ -71,6 +71,7 @@ def build_data_info(
             stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
     label_format = _settle_label_format(stats, packing)
+    stats._log_notices(packing)
     if (text := format_row_errors(stats, packing)) is not None:
         sizes = {shape: each.rows for (name, shape), each in stats.sizes.items() if name == packing.features.name}
         raise InvalidRowsError(text, spec=spec, shape=max(sizes, key=sizes.__getitem__, default=None))

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.data.vision.masks import Swatch
 from sparkdl.errors import DataError
 
 # An optional input column of ascending values partition * PARTITION_ROWS + row, like monotonically_increasing_id.
@@ -16,6 +17,11 @@ PARTITION_ROWS = 1 << 33
 NOT_AN_IMAGE = "not an image"
 NOT_A_MASK = "not a mask of its image"
 OUTSIDE_DOMAIN = "out of range"  # followed by the rule of a loss
+# What happens to rows that stay usable. It is logged as a warning, whatever `handle_invalid` says.
+UNSCALED = "have more than 8 bits and no common range, which can erase their contrast. Train with data.pixel_range"
+CLIPPED = "have pixels outside data.pixel_range, which are clipped. To keep them, train with a wider range"
+ROUNDED = "have lossy or antialiased masks, which are rounded to the classes 0 and 255"
+NOTICES = (UNSCALED, CLIPPED, ROUNDED)
 EXCERPT = 80  # characters of a value that a message shows
 
 
@@ -64,12 +70,14 @@ class InvalidRowCollector:
         bad: Mask (N,) of the unusable rows.
         found: Problems by column and reason.
         sizes: Row counts by sample shape. If no shape was declared, only the whole dataset shows which is right.
+        swatches: The classes of the masks with their colors, by which the whole dataset shows conflicting palettes.
     """
 
     def __init__(self, rows: int, place: int = 0, start: int = 0, *, positions: Array | None = None) -> None:
         self.bad = np.zeros(rows, bool)
         self.found: Found = {}
         self.sizes: Sizes = {}
+        self.swatches: set[Swatch] = set()
         self._partition, self._start = place, start
         self._positions = positions
 

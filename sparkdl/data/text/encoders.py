@@ -33,7 +33,7 @@ def load_encoders(spec: DataSpec) -> DataSpec:
     loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
-            loaded[kind] = kind.with_encoder(_load_column_encoder(name, kind, kind.revision))
+            loaded[kind] = kind.with_encoder(_adapt_processor(_load_column_encoder(name, kind, kind.revision), spec))
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
 
@@ -117,6 +117,16 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
         )
     encoder.to_finetuning_layer(column_kind.tune)  # rejects an unsupported way of tuning before the data is read
     return encoder
+
+
+def _adapt_processor(encoder: Encoder, spec: DataSpec) -> Encoder:
+    """Give an image encoder the spec's range of pixels, and replace its central crop if the label forbids that."""
+    from sparkdl.pretrained import ImageProcessor
+
+    if not isinstance(processor := encoder.processor, ImageProcessor):
+        return encoder
+    shorter_side = None if spec._stretches_images else processor.shorter_side
+    return replace(encoder, processor=replace(processor, shorter_side=shorter_side, pixel_range=spec.pixel_range))
 
 
 def _load_encoder_from_tensors(encoder_index: int, tensors: Mapping[str, Array]) -> Encoder:

@@ -75,6 +75,8 @@ def _read_image_file(path: str) -> bytes:
                 raise InvalidValueError("not an image file; expected PNG, JPEG or similar")
             file.seek(0)
             return bytes(file.read())
+    except MemoryError:  # Arrow's is also an ArrowException
+        raise
     except (OSError, pa.ArrowException, SparkdlError) as e:
         raise InvalidValueError(str(redact(str(e)))) from e
 

@@ -8,11 +8,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._images import Size, convert_channels, import_pillow, open_reduced_image
+from sparkdl._images import PixelRange, Size, convert_channels, import_pillow, open_reduced_image
 from sparkdl._typing import Array
+from sparkdl.limits import explain_memory_error
 
 Source = bytes | Array  # the content of an image file, or uint8 pixels (H, W, C)
 BILINEAR = 2  # Pillow's number of the filter
+ANY_RANGE = (0.0, 1.0)
 
 
 class Box(NamedTuple):
@@ -51,6 +53,7 @@ class ImageView:
         crop_fraction: The share of each side that the central region keeps.
         legacy: Whether files are decoded by the rules of sparkdl 0.2.0 and earlier.
         reduces: Whether a JPEG file is decoded at 1/2, 1/4 or 1/8 of its size if that leaves enough pixels.
+        pixel_range: The values that become black and white in files of more than 8 bits.
     """
 
     size: Size | None
@@ -59,12 +62,14 @@ class ImageView:
     crop_fraction: float = 1.0
     legacy: bool = False
     reduces: bool = False
+    pixel_range: PixelRange | None = None
 
     def find_center(self, source: Size) -> Box:
         """Return the region that is scored, in an image of this size."""
         height, width = self.size if self.size and self.resize == "crop" else source
         return Box.center(source, width / height, self.crop_fraction)
 
+    @explain_memory_error("decode an image")
     def render(self, source: Source, choose_box: ChooseBox | None = None) -> tuple[Array, Size]:
         """Return the uint8 pixels (H, W, C) of a region, by default the central one, and the size of the source.
 
@@ -86,7 +91,8 @@ class ImageView:
             image = import_pillow().Image.fromarray(source if source.shape[2] > 1 else source[:, :, 0])
             image = convert_channels(image, self.channels, legacy=self.legacy)
         else:
-            image, size = open_reduced_image(source, self.channels, find_scale if self.reduces else None, self.legacy)
+            reduction = find_scale if self.reduces else None
+            image, size = open_reduced_image(source, self.channels, reduction, self.legacy, self.pixel_range)
         if target is not None:
             left, top, width, height = choose(size)
             right = min(left + width, 1.0)
@@ -111,7 +117,7 @@ def measure_source(source: Source, legacy: bool) -> Size:
     """Return the upright size of an image. A JPEG file is decoded at its lowest resolution."""
     if isinstance(source, np.ndarray):
         return get_size(source)
-    return open_reduced_image(source, None, lambda size: 1 / max(size), legacy)[1]
+    return open_reduced_image(source, None, lambda size: 1 / max(size), legacy, ANY_RANGE)[1]
 
 
 def sample_nearest(pixels: Array, box: Box, size: Size) -> Array:

@@ -28,6 +28,7 @@ MAX_WAIT = 64  # runs
 ENCODING_KEYS = (
     *("task", "classes", "tags", "text", "image", "shape", "pad", "resize", "crop_fraction", "channels", "unlabelled"),
     *("scale", "mean", "std", "standardize", "standardize_target", "target_statistics", "period_statistics"),
+    *("pixel_range", "palette"),
 )
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl._images import decode_mask
+from sparkdl.data.vision.masks import decode_mask
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import distill
@@ -90,23 +90,23 @@ def test_lists_train_the_same_model_as_files(form, trained_on_files, rows):
 
 @pytest.mark.parametrize("mode", ["L", "LA", "RGB", "RGBA"])
 def test_gray_values_are_classes(mode):
-    np.testing.assert_array_equal(decode_mask(encode(MASKS[0], mode=mode)), MASKS[0])
+    np.testing.assert_array_equal(decode_mask(encode(MASKS[0], mode=mode)).classes, MASKS[0])
 
 
 def test_palettes_and_other_depths_keep_their_classes():
     image = Image.fromarray(CLASSES[0])
     image.putpalette([200, 0, 0, 0, 90, 0, 0, 0, 30])
     image.save(file := io.BytesIO(), "PNG")
-    np.testing.assert_array_equal(decode_mask(file.getvalue()), CLASSES[0])
+    np.testing.assert_array_equal(decode_mask(file.getvalue()).classes, CLASSES[0])
     for mask in (CLASSES[0].astype(np.uint16) * 700, CLASSES[0] > 0):
-        np.testing.assert_array_equal(decode_mask(encode(mask)), mask)
+        np.testing.assert_array_equal(decode_mask(encode(mask)).classes, mask)
 
 
 @pytest.mark.parametrize(
     ("bad", "message"),
     [
         (lambda: encode(MASKS[0], "JPEG"), "Save masks as PNG"),
-        (lambda: encode(PIXELS[0]), "class numbers"),
+        (lambda: encode(PIXELS[0]), "blends of classes"),
         (lambda: encode(MASKS[0].T), "proportions"),
         (lambda: encode(MASKS[0])[:50], "cannot be decoded"),
         (lambda: [[0.5] * 20] * 16, "integers"),

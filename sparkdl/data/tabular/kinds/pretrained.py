@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
@@ -23,11 +23,13 @@ from sparkdl.data.text.ngrams import hash_ngrams, split_words
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.payloads import keeps_file, pack_original, unpack_image
+from sparkdl.data.vision.ranges import check_pixel_range
 from sparkdl.data.vision.values import describe_image_value, holds_image_files, load_image_value
 from sparkdl.data.vision.views import ImageView, measure_source
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.inputs import Input
+from sparkdl.limits import MAX_RESIZED_SIDE, check_limit
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder, ImageProcessor, Tokenizer
@@ -204,6 +206,7 @@ class Image(PretrainedKind):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        check_limit("The size of an image column", self.size, MAX_RESIZED_SIDE)
         if not self.encoder:
             raise InvalidValueError(
                 'An image column needs an encoder, such as "timm/resnet18.a1_in1k". To train on images from scratch, '
@@ -212,6 +215,10 @@ class Image(PretrainedKind):
 
     def _get_load_options(self) -> dict[str, Any]:
         return {"image_size": self.size or None}
+
+    @property
+    def _processor(self) -> ImageProcessor:
+        return cast("ImageProcessor", self.get_encoder().processor)
 
     def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
         if holds_image_files(arrow_type) or is_spark_image_type(arrow_type):
@@ -223,7 +230,7 @@ class Image(PretrainedKind):
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         feature = cast(PretrainedFeatureEncoder, super().fit(column, stats))
-        return replace(feature, image_processor=asdict(self.get_encoder().processor))
+        return replace(feature, image_processor=self._processor._to_record())
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         encoder = self.get_encoder()
@@ -239,6 +246,7 @@ class Image(PretrainedKind):
                     is_file = isinstance(content, bytes)
                     image: Any = content if is_file else spark_image_to_array(content, None)
                     pixels[row] = encoder.processor([image])[0]
+                    check_pixel_range(image, self._processor.pixel_range, name, row, problems)
                     identities[row] = content if is_file else content["data"]
                     sources[row] = image
                 except (DataError, TypeError, ValueError) as e:
@@ -254,8 +262,9 @@ class Image(PretrainedKind):
     @property
     def crop_view(self) -> ImageView:
         """How random crops are fitted to the encoder."""
-        processor = cast("ImageProcessor", self.get_encoder().processor)
-        return ImageView((processor.size, processor.size), 3, legacy=processor.legacy, reduces=True)
+        processor = self._processor
+        size = processor.size, processor.size
+        return ImageView(size, 3, legacy=processor.legacy, reduces=True, pixel_range=processor.pixel_range)
 
     def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
         stored = list(values.payloads)
@@ -272,7 +281,7 @@ class Image(PretrainedKind):
     def unpack_payload(self, payload: bytes) -> Array:
         if self.is_frozen or not payload or len(payload) == math.prod(self.get_encoder().in_shape):
             return super().unpack_payload(payload)
-        return cast("ImageProcessor", self.get_encoder().processor)([unpack_image(payload)]).ravel()
+        return self._processor([unpack_image(payload)]).ravel()
 
 
 @dataclass(frozen=True, eq=False)

@@ -8,8 +8,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl._images import decode_mask
 from sparkdl.config.retraining import PromotionRulesConfig
+from sparkdl.data.vision.masks import decode_mask
 from sparkdl.errors import DataError
 from sparkdl.lake.adaptive import rehearsal
 from sparkdl.lake.erasure.quotes import remove_messages
@@ -217,7 +217,7 @@ def test_a_new_class_of_pixels_is_measured(tmp_path):
     nights.run(2)
     (entry,) = nights.run(3).record["evaluation"]["new_classes"]
     held_out = nights.lake.select(("3",), held_out=True)
-    is_new = np.stack([decode_mask(content) for content in held_out["y"].to_pylist()]) == 2
+    is_new = np.stack([decode_mask(content).classes for content in held_out["y"].to_pylist()]) == 2
     found = sparkdl.load(nights.registry.latest().model_path).predict(held_out).argmax(axis=3)[is_new] == 2
     assert (entry["label"], entry["source"], entry["rows"]) == (2, "held-out pixels", is_new.sum())
     assert entry["recall"] == pytest.approx(found.mean(), abs=0.02)

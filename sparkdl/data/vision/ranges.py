@@ -1,0 +1,65 @@
+"""The range of values that image files of more than 8 bits share."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+import numpy as np
+
+from sparkdl._images import PixelRange, read_deep_pixels
+from sparkdl._typing import Array
+from sparkdl.data.stats.invalid_rows import CLIPPED, UNSCALED, InvalidRowCollector
+from sparkdl.limits import explain_memory_error
+
+log = logging.getLogger(__name__)
+
+USUAL_MAXIMA = (1, 255, 1023, 4095, 16383, 65535)
+MARGIN = 1 / 4  # of the sample's span, on each side, for the images outside the sample
+MARKER_GAP = 8  # spans of all other values, beyond which an extreme value marks a missing or saturated pixel
+SAMPLE_PIXELS = 4096  # of each image
+MIN_LEVELS = 8  # of 256, that most pixels should span
+
+
+def choose_pixel_range(images: Iterable[Array]) -> PixelRange | None:
+    """Return a range that holds the values of these images and of similar ones, or None without images."""
+    rng = np.random.default_rng(0)
+    parts = [np.append(rng.choice(x.ravel(), min(x.size, SAMPLE_PIXELS), False), (x.min(), x.max())) for x in images]
+    values = np.concatenate([[], *parts])
+    values = values[np.isfinite(values)]
+    levels = np.unique(values).tolist()
+    if len(levels) < 2:
+        return None
+    low, high = _drop_markers(levels)
+    first, last = np.quantile(values, (0.01, 0.99))
+    if 0 < 256 * (last - first) < MIN_LEVELS * (high - low):
+        log.warning("most pixels span only %g to %g, and lose contrast in 8 bits. See data.pixel_range", first, last)
+    for top in USUAL_MAXIMA:
+        if low >= 0 and high <= top <= 2 * (high - low):
+            return 0.0, float(top)
+    margin = MARGIN * (high - low)
+    digits = 1 - int(np.floor(np.log10(margin)))  # two of the margin's, which keeps the ends readable
+    floor = 0.0 if low >= 0 else -np.inf
+    return max(round(low - margin, digits), floor), round(high + margin, digits)
+
+
+@explain_memory_error("decode an image")
+def check_pixel_range(
+    content: object, pixel_range: PixelRange | None, column: str, row: int, problems: InvalidRowCollector
+) -> None:
+    """Add a notice to `problems` if `content` is a file of more than 8 bits that the range does not cover."""
+    if not isinstance(content, bytes) or (values := read_deep_pixels(content)) is None:
+        return
+    low, high = values.min(), values.max()
+    if pixel_range is None or low < pixel_range[0] or high > pixel_range[1]:
+        example = f"{8 * values.itemsize}-bit values from {low:g} to {high:g}"
+        problems.add(column, CLIPPED if pixel_range else UNSCALED, np.array([row]), example, keep=True)
+
+
+def _drop_markers(levels: list[float]) -> PixelRange:
+    """Return the ends of sorted, distinct values, without a single value that lies far from all others."""
+    if len(levels) < MIN_LEVELS:
+        return levels[0], levels[-1]
+    reach = MARKER_GAP * (levels[-2] - levels[1])
+    kept = [level for level in levels if levels[1] - reach <= level <= levels[-2] + reach]
+    return kept[0], kept[-1]
