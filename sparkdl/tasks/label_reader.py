@@ -14,7 +14,18 @@ from sparkdl.data.shards.pack import labeled_batch_to_arrays
 from sparkdl.tasks.base import Task
 
 FEATURE = "__sparkdl_feature"  # a placeholder, because the converter of labeled rows needs one
-LABEL_SETTINGS = ("label", "label_unit", "tags", "missing", "weight", "target", "dtype", "unlabelled", "task")
+LABEL_SETTINGS = (
+    "label",
+    "label_unit",
+    "tags",
+    "missing",
+    "weight",
+    "target",
+    "dtype",
+    "unlabelled",
+    "palette",
+    "task",
+)
 
 
 class Targets(NamedTuple):

@@ -48,6 +48,7 @@ from sparkdl.data.tables.options import check_unknown_options
 from sparkdl.data.tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.limits import explain_memory_error
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
 from sparkdl.storage.location import EMPTY_MARKER, Location, find_nested_table
@@ -550,7 +551,8 @@ def list_data_files(path: str, declared_format: str | None) -> list[DataFile]:
 @contextmanager
 def _convert_io_errors_to_data_error(path: str) -> Iterator[None]:
     try:
-        yield
+        with explain_memory_error(f"read {path}"):
+            yield
     except (OSError, pa.ArrowException, *UNPACKING_ERRORS) as error:
         raise DataError(
             f"{path} cannot be read. It may be damaged, incomplete or in another format. ({error})"
