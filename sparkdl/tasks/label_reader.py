@@ -24,6 +24,7 @@ LABEL_SETTINGS = (
     "target",
     "dtype",
     "unlabelled",
+    "palette",
     "task",
 )
 

@@ -161,10 +161,10 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
         x, field = read_columns_as_matrix(field, batch, problems)
     stats = DatasetStats()
     stats.add_invalid_rows(problems)
+    stats._log_notices(packing)
     text = format_row_errors(stats, packing)
     if text is not None:
         raise DataError(text)
-    stats.warn_of_truncated_lists()
     x = x[~problems.bad] if problems.bad.any() else x
     if field.kind == "table":
         return x, ~problems.bad
@@ -184,9 +184,9 @@ def labeled_batch_to_arrays(
     packed = packer.convert_batch(batch)
     if corrections := packer.stats._label_stats.correct_formats(packing._corrections):
         return labeled_batch_to_arrays(batch, replace(packing, _corrections=corrections), start)
+    packer.stats._log_notices(packing)
     if text := format_row_errors(packer.stats, packing):
         raise DataError(text)
-    packer.stats.warn_of_truncated_lists()
     if packed is None:
         return None
     return ValidatedLabeledRows(shard_batch_to_arrays(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
@@ -308,7 +308,7 @@ class _ShardFormatConverter:
             batch = task.make_targets(batch, self.spec)
         if self.label.kind == "mask":
             masks = get_decoded_column(batch, name)
-            y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes)
+            y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes, self.spec)
             self._stored |= {"y": payloads, "y_hash": hashes}
             return to_fixed_binary(y)
         if self.label.kind == "tags":

@@ -16,7 +16,9 @@ from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.stats.invalid_rows import (
+    NOTICES,
     OUTSIDE_DOMAIN,
+    UNSCALED,
     Found,
     InvalidRowCollector,
     InvalidRowSummary,
@@ -30,6 +32,7 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text_labels import NOT_A_NUMBER
+from sparkdl.data.vision.masks import Swatch, have_conflicts
 from sparkdl.limits import MAX_CLASSES
 
 __all__ = ["MAX_LABELS", "DatasetStats", "StatisticsInputBatch", "describe_invalid_rows", "format_row_errors"]
@@ -84,6 +87,7 @@ class DatasetStats:
         self.found: Found = {}
         self.sizes: Sizes = {}
         self.truncated = Counter[str]()
+        self._swatches: set[Swatch] = set()
         self.shapes: set[tuple[Shape, Shape]] = set()
         self.labels: dict[Any, int] | None = {}
         self.moments: Moments | None = None
@@ -100,11 +104,24 @@ class DatasetStats:
         merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
         self.truncated.update(findings.truncated)
+        if not have_conflicts(self._swatches):  # one is enough, which bounds the set
+            self._swatches |= findings.swatches
 
-    def warn_of_truncated_lists(self) -> None:
-        """Log a warning for each column whose lists were cut."""
+    def _log_notices(self, packing: RowStorageSpec) -> None:
+        """Warn of what reading has cut or changed in usable rows, and remove those findings from `found`, in place."""
+        spec = packing.spec
         for message, rows in self.truncated.items():
             log.warning("In %s of %s rows, %s", f"{rows:,}", f"{self.rows:,}", message)
+        for column, notice in sorted(key for key in self.found if key[1] in NOTICES):
+            found = self.found.pop((column, notice))
+            if notice != UNSCALED or spec.reading.preserves_images:
+                log.warning("column %r: %d row(s) %s. First example: %s", column, found.rows, notice, found.text)
+        if spec.palette is None and have_conflicts(self._swatches):
+            log.warning(
+                "column %r: the palettes of the masks differ, and their indices are read as classes. If one color is "
+                'one class, train with data.palette = "colors". Otherwise set it to "indices"',
+                spec.label,
+            )
 
     def update_from_batch(
         self, packing: RowStorageSpec, rows: StatisticsInputBatch, train_mask: Array, sign: int = 1
@@ -204,6 +221,7 @@ class DatasetStats:
         self.truncated.update(other.truncated)
         self._update_group_key_hash_range(*other.split_extent)
         self.shapes |= other.shapes
+        self._swatches |= other._swatches
         self._merge_label_counts(other.labels)
         self._label_stats.merge(other._label_stats)
         if self.moments is None:
@@ -231,6 +249,7 @@ class DatasetStats:
                 "found": [[*key, *finding] for key, finding in self.found.items()],
                 "sizes": [[*key, *finding] for key, finding in self.sizes.items()],
                 "truncated": self.truncated,
+                "swatches": sorted(self._swatches),
                 "shapes": sorted(self.shapes),
                 "labels": None if self.labels is None else sorted(self.labels.items()),
                 "label_stats": self._label_stats.to_json(),
@@ -250,6 +269,7 @@ class DatasetStats:
         new.found = {(column, reason): InvalidRowSummary(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): InvalidRowSummary(*rest) for column, shape, *rest in data["sizes"]}
         new.truncated.update(data.get("truncated", {}))
+        new._swatches = {Swatch(*swatch) for swatch in data.get("swatches", ())}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new._label_stats = LabelStats.from_json(data["label_stats"])

@@ -71,12 +71,12 @@ def build_data_info(
             stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
     label_format = _settle_label_format(stats, packing)
+    stats._log_notices(packing)
     if (text := format_row_errors(stats, packing)) is not None:
         sizes = {shape: each.rows for (name, shape), each in stats.sizes.items() if name == packing.features.name}
         raise InvalidRowsError(text, spec=spec, shape=max(sizes, key=sizes.__getitem__, default=None))
     _check_labels_and_split(stats, packing, labels, _can_reread)
     refused = _summarize_invalid_rows(stats, packing)
-    stats.warn_of_truncated_lists()
     shape, target_shape = next(iter(stats.shapes))
     train = tuple(handle.train.rows for handle in handles)
     valid = tuple(handle.valid.rows for handle in handles)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.data.vision.masks import Swatch
 from sparkdl.errors import DataError
 
 # An optional input column of ascending values partition * PARTITION_ROWS + row, like monotonically_increasing_id.
@@ -17,6 +18,11 @@ PARTITION_ROWS = 1 << 33
 NOT_AN_IMAGE = "not an image"
 NOT_A_MASK = "not a mask of its image"
 OUTSIDE_DOMAIN = "out of range"  # followed by the rule of a loss
+# What happens to rows that stay usable. It is logged as a warning, whatever `handle_invalid` says.
+UNSCALED = "have more than 8 bits and no common range, which can erase their contrast. Train with data.pixel_range"
+CLIPPED = "have pixels outside data.pixel_range, which are clipped. To keep them, train with a wider range"
+ROUNDED = "have lossy or antialiased masks, which are rounded to the classes 0 and 255"
+NOTICES = (UNSCALED, CLIPPED, ROUNDED)
 EXCERPT = 80  # characters of a value that a message shows
 
 
@@ -66,6 +72,7 @@ class InvalidRowCollector:
         found: Problems by column and reason.
         sizes: Row counts by sample shape. If no shape was declared, only the whole dataset shows which is right.
         truncated: Number of rows whose list was cut, by the message that describes the cut.
+        swatches: The classes of the masks with their colors, by which the whole dataset shows conflicting palettes.
     """
 
     def __init__(self, rows: int, place: int = 0, start: int = 0, *, positions: Array | None = None) -> None:
@@ -73,6 +80,7 @@ class InvalidRowCollector:
         self.found: Found = {}
         self.sizes: Sizes = {}
         self.truncated = Counter[str]()
+        self.swatches: set[Swatch] = set()
         self._partition, self._start = place, start
         self._positions = positions
 
