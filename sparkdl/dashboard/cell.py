@@ -68,10 +68,13 @@ class CellDisplay:
             for text in self._warnings:
                 log.warning("%s", text)
 
-    def show_settings(self, plan: str, settings: Sequence[tuple[str, str, str]], *, labels: str = "") -> None:
-        """Add the plan's summary, the key, the value and the source of each setting, and a line with the classes."""
-        choices = [*filter(None, (*self._notes.choices, labels))]
-        self._notes = self._notes._replace(choices=choices, plan=plan, settings=settings)
+    def show_settings(self, plan: str, settings: Sequence[tuple[str, str, str]]) -> None:
+        """Add the plan's summary, and the key, the value and the source of each setting."""
+        self._notes = self._notes._replace(plan=plan, settings=settings)
+
+    def show_notes(self, lines: Sequence[str]) -> None:
+        """Add lines, such as the classes, below those that say what the fit has inferred."""
+        self._notes = self._notes._replace(choices=[*self._notes.choices, *lines])
 
     def _add_warning(self, entry: LogEntry) -> bool:
         """Return whether the cell shows the whole warning. A signal handler may call this, so it takes no lock."""

@@ -16,6 +16,7 @@ from pyspark.sql import types as T
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.autoconfig.features import Selection
 from sparkdl.api.autoconfig.inference import infer_network
+from sparkdl.api.autoconfig.targets import resolve_mask_target
 from sparkdl.api.frames import convert_frame, is_rdd
 from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame
 from sparkdl.api.torch.modules import import_network_and_loss
@@ -23,7 +24,6 @@ from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.columns import scales_arrays
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.targets import resolve_mask_target
 from sparkdl.config import SCHEMA, ConfigLocation, DataConfig, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.config.choices import DEFAULT
 from sparkdl.data import DataSpec, SparseVector

@@ -11,6 +11,7 @@ from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.features import Selection
 from sparkdl.api.autoconfig.files import find_file_content
+from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.autoconfig.sampling import iterate_distinct_labels, list_leaves, read_sample, sample_and_profile
 from sparkdl.api.sources import is_spark_frame
@@ -22,7 +23,6 @@ from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import SEGMENTATION, DataSpec
 from sparkdl.errors import DataError
-from sparkdl.tasks.inference import infer_task
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

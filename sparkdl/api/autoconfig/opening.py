@@ -69,7 +69,7 @@ def open_folder(data: Any, spark: SparkSession | None = None, *, is_required: bo
     Raises:
         DataError: If the layout `is_required` to find the labels, but the folder has no usable one.
     """
-    if not isinstance(data, str | os.PathLike) or getattr(data, "format", None):
+    if not isinstance(data, str | os.PathLike) or (isinstance(data, DataFiles) and data.format):
         return None
     path = os.fspath(data)
     if spark is not None:

@@ -19,6 +19,7 @@ from sparkdl.api.autoconfig.encodings import (
     suggest_sparse_kinds,
     warn_of_undeclared_numbers,
 )
+from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import Source, _open_source, create_backend, is_spark_frame
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows
@@ -28,7 +29,6 @@ from sparkdl.api.training.recipes.selection import flatten_network
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
 from sparkdl.api.training.target_statistics import add_target_statistics
-from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.workers import Cluster, describe_cluster
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import choose_wait_s, wait_for_slots

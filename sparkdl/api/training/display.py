@@ -84,7 +84,8 @@ class FitProgressDisplay:
         labels = format_labels(plan.fit_spec.info)
         if self._cell is not None:
             settings = format_rows(plan.describe_settings(), MAX_VALUE_CHARS)
-            self._cell.show_settings(str(plan), settings, labels=labels)
+            self._cell.show_settings(str(plan), settings)
+            self._cell.show_notes(labels.splitlines())
         if labels and self._choices:
             self._progress.write_notice(labels)
         elif labels and threading.current_thread() is threading.main_thread():
@@ -106,7 +107,7 @@ class FitProgressDisplay:
         log.info("%s", text)
         self._progress.write_notice(text)
         if self._cell is not None:
-            self._cell.show_lines(text.splitlines())
+            self._cell.show_notes(text.splitlines())
 
     def _offer_dashboard(self, host: str, port: int) -> None:
         if board.is_serving:

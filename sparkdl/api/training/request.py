@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Label
+from sparkdl.api.autoconfig.targets import resolve_mask_target
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.modules import import_network_and_loss
@@ -19,7 +20,6 @@ from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.selection import choose_recipe, flatten_network, get_network_options, name_network
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
-from sparkdl.api.training.targets import resolve_mask_target
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec

@@ -13,6 +13,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
+from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.sources import materialize_shards
 from sparkdl.config import from_dict
 from sparkdl.data import Shard
@@ -23,7 +24,6 @@ from sparkdl.data.text_labels import look_like_tag_lists
 from sparkdl.errors import DataError
 from sparkdl.lake import retrain
 from sparkdl.lake.validation.statistics import group_columns_by_type
-from sparkdl.tasks.inference import infer_task
 from sparkdl.versions import create_dataframe
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -14,9 +14,9 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, Progress, nn
 from sparkdl.__main__ import main
-from sparkdl.api.training.targets import resolve_multilabel_target
+from sparkdl.api.autoconfig.labels import infer_task
+from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.dashboard.page import extract_embedded_report_data
-from sparkdl.tasks.inference import infer_task
 from tests.support.browser import opened
 
 pytestmark = pytest.mark.usefixtures("one_core")

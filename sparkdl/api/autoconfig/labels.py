@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
@@ -38,8 +37,7 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     has_several_columns = len(spec.label_columns) > 1
     has_tags = is_list(dtype) and is_text(dtype.value_type)
     if is_list(dtype) and pa.types.is_integer(dtype.value_type) and family is None:
-        with suppress(pa.ArrowNotImplementedError):  # Arrow cannot list the distinct values of a list column
-            has_tags = _are_integer_tags(next(iter(batches), ()))
+        has_tags = _are_integer_tags(next(iter(batches), ()))
     if is_text(dtype) and not has_several_columns and family is None and spec.label not in spec.text:
         labels = _collect_strings(batches)
         if weigh_spaces(labels) == Evidence.CLEAR:
