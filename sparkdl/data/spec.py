@@ -155,7 +155,7 @@ class DataSpec:
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
             gets inputs of unit scale.
         standardize: After scaling, subtract the training mean and divide by the standard deviation.
-        mean: Known mean of each channel after scaling, instead of `standardize`.
+        mean: Known mean of each channel after scaling, instead of `standardize`. A flat array also takes one value.
         std: Known standard deviation of each channel. Required with `mean`.
         standardize_target: Train on standardized regression targets. Predictions and metrics keep the original units.
             Applies to losses such as MSE, with an unbounded output layer and at most 100 targets.
@@ -177,7 +177,7 @@ class DataSpec:
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
             share, and loses its rarest values beyond that.
-        defaults_version: The version of the rules that choose the defaults, from 1 to 8. If omitted, a new model gets
+        defaults_version: The version of the rules that choose the defaults, from 1 to 9. If omitted, a new model gets
             the newest version that its strategy supports. Resuming and fine-tuning use the stored model's version.
 
     Raises:

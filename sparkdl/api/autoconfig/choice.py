@@ -152,8 +152,10 @@ def _choose_array_options(situation: Situation, network: str, default: str) -> M
     if not (is_array and door.scales_any_array) and not network == default == "mlp":
         return {}
     options: dict[str, Any] = {}
-    if column.brightest and given.reads_contents and not given.has_scaling:
-        options["scale"] = float(f"{1 / column.brightest:.3g}")  # its own deviation would magnify a rarely lit pixel
+    if column.pixel_scale and given.reads_contents and not given.has_scaling:
+        # A pixel's own deviation would magnify its rare strokes. The median is the background, which becomes zero.
+        mean, std = (float(f"{value:.3g}") for value in column.pixel_scale)
+        options = {"mean": [mean], "std": [std]}
     elif door.scales_any_array or not given.has_scaling:
         options["standardize"] = True
     if door.splits_arrays and not given.has_split:

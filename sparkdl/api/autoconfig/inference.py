@@ -57,7 +57,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         task = infer_task(spec, label_type, iterate_distinct_labels(rows, spec.label_columns), given.task)
     config = _report(choose(columns, task, data, given, door))
     profiles = {column.name: column for column in columns if column.name in config.features}
-    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled="scale" in config.options)
+    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled="mean" in config.options)
 
 
 def infer_network(rows: DataFrame, data: DataConfig, given: Selection) -> InferredConfig:

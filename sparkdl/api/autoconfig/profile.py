@@ -67,7 +67,7 @@ class ColumnProfile:
         lists: The lengths and the elements of a column of lists.
         longest_text: The most words in one string.
         words: The `SparseVector` arguments of long vectors that are sparse like hashed words.
-        brightest: The greatest value of flat pixels, if some of them are rarely lit.
+        pixel_scale: The median and the deviation of all flat pixels together, if some of them are rarely lit.
         is_distinct: Whether the column has integers, strings or times, and none of them repeats.
         is_key: Whether the column identifies rows or groups, alone or with other columns.
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
@@ -82,7 +82,7 @@ class ColumnProfile:
     lists: ListProfile | None = None
     longest_text: int = 0
     words: Mapping[str, Any] | None = None
-    brightest: float | None = None
+    pixel_scale: tuple[float, float] | None = None
     is_distinct: bool = False
     is_key: bool = False
     is_saved_index: bool = False
@@ -114,8 +114,10 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         return _profile_vectors(name, values, rows)
     if depth and (is_number(element) or (depth == 1 and is_text(element))):
         holds, lists = profile_lists(name, values)
-        brightest = _find_brightest(values) if holds == "array" and depth == 1 else None
-        return ColumnProfile(name, dtype, holds, shape=_measure_first_value(values), lists=lists, brightest=brightest)
+        pixel_scale = _measure_pixels(values) if holds == "array" and depth == 1 else None
+        return ColumnProfile(
+            name, dtype, holds, shape=_measure_first_value(values), lists=lists, pixel_scale=pixel_scale
+        )
     kind = _find_kind(name, sample)
     is_discrete = _is_discrete(dtype) and kind != "text"
     is_distinct = _is_discrete(dtype) and len(values.unique()) == len(values)
@@ -160,13 +162,13 @@ def _profile_vectors(name: str, vectors: pa.Array, rows: Any) -> ColumnProfile:
     if kind:
         return column
     if not size:
-        return replace(column, brightest=_find_brightest(vectors))
+        return replace(column, pixel_scale=_measure_pixels(vectors))
     numbers = find_numbers(vectors, get_attributes_by_type(rows, name))
     return replace(column, words={"size": size, "numbers": [index for index in numbers if 0 <= index < size]})
 
 
-def _find_brightest(arrays: pa.Array) -> float | None:
-    """Return the greatest value of flat arrays or vectors if they are pixels, of which some are rarely lit."""
+def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
+    """Return the median and the deviation of flat arrays or vectors of pixels, of which some are rarely lit."""
     arrays = arrays.drop_null()
     (size,) = _measure_first_value(arrays) or (0,)
     lengths, rows, indices, values = unpack_vectors(arrays[: MAX_VALUES // max(size, 1)])
@@ -174,7 +176,7 @@ def _find_brightest(arrays: pa.Array) -> float | None:
         return None
     x = np.zeros((len(lengths), size))
     x[rows, indices] = np.nan_to_num(values, posinf=0)
-    return float(x.max()) if has_rare_pixels(x) else None
+    return (float(np.median(x)), float(x.std())) if has_rare_pixels(x) else None
 
 
 def measure_word_vectors(vectors: pa.Array) -> int:

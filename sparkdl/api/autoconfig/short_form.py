@@ -44,7 +44,7 @@ from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task, find_impli
 log = logging.getLogger(__name__)
 
 INFERRED = Source("inferred from the data", choose.__module__)
-CREDITED = ("features", "label", "scale", "standardize", "pad", "valid_fraction")
+CREDITED = ("features", "label", "standardize", "mean", "std", "pad", "valid_fraction")
 ROLES = ("features", "label", "task", "weight", "valid_column", "text", "defaults_version")
 
 

@@ -199,6 +199,9 @@ def _build_channel_normalizer(
     spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape
 ) -> Preprocess:
     """Create the preprocessing for known per-channel means and standard deviations."""
+    if len(mean) == len(shape) == 1:  # one value for all entries of a flat array
+        mean *= shape[0]
+        std *= shape[0]
     if shape[-1:] != (len(mean),):
         raise DataError(
             f"data.mean must have one value per channel, {shape[-1]} for samples of shape {shape}; got {len(mean)}."
