@@ -49,7 +49,9 @@ def test_tables_and_audio_at_a_url(spark, tmp_path, mounted):
     write_table(tmp_path / "table/day=1/a.csv", x=[1])
     for path in (f"{mounted}/table", f"{mounted}/table/day=1/a.csv", f"{mounted}/missing", "shop.sales"):
         assert describe_folder(path, spark) is None
-    assert read_files(spark, f"{mounted}/table/day=1").count() == 1
+    write_files(tmp_path, "report/plots/#.png")
+    write_table(tmp_path / "report/a.csv", x=[1])
+    assert read_files(spark, f"{mounted}/report").columns == ["x"]
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])

@@ -32,6 +32,7 @@ ASSUMED_ENCODING = (
 )
 WRITTEN_NAME = re.compile(r"part-\d{5}(?!.*\.(jpe?g|png)).*|\d{6}_\d+")  # by Spark and by Hive
 HEAD_BYTES = 4096
+TABLE_HEAD = b"PAR1"  # stands for the start of a file that is not opened
 SAMPLE_FILES = 7
 MAX_ACCENTED_SHARE = 0.2  # of the bytes of a text in Windows-1252
 

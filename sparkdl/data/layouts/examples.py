@@ -118,6 +118,12 @@ def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing,
     return None
 
 
+def can_train(listing: Listing) -> bool:
+    """Return whether the files themselves have a layout with labels."""
+    match = matching.choose_layout(listing) if listing.contents in FEATURES else None
+    return match is not None and match.strength >= 0
+
+
 def is_litter(path: str) -> bool:
     """Return whether a relative path belongs to a system or a tool. Other names may start with an underscore."""
     *folders, name = path.split("/")

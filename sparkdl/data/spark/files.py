@@ -148,15 +148,16 @@ def read_files(
         return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
     _, options = split_sheet_option(options)
     try:
-        is_declared = (file_format or "").lower() == "binaryfile"
-        may_hold_examples = is_declared
+        may_hold_examples = (file_format or "").lower() == "binaryfile"
         if file_format is None:
             top = [unquote(uri) for uri in _load_raw_lines(spark, paths, listing).inputFiles()]
             file_format = detect_format(top)
-            has_few_texts = file_format in TEXT_FORMATS and len(top) <= MAX_FILES_BESIDE_EXAMPLES
+            has_few_texts = (
+                file_format in TEXT_FORMATS and len(top) <= MAX_FILES_BESIDE_EXAMPLES and not detect_format(paths)
+            )
             may_hold_examples = file_format is None or (has_few_texts and not any("=" in uri for uri in top))
         if len(paths) == 1 and may_hold_examples and options.keys() - {"encoding"} == listing.keys():
-            found = read_folder(spark, paths[0], options, spec, info, expected_columns, is_declared=is_declared)
+            found = read_folder(spark, paths[0], options, spec, info, expected_columns, file_format=file_format)
             if isinstance(found, str):
                 paths = [found]
                 file_format = detect_format(paths)

@@ -19,9 +19,10 @@ from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import image_files
 from sparkdl.data.io.files import list_local_folder, sample_table
+from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
-from sparkdl.data.layouts.examples import Examples, is_litter, list_examples
+from sparkdl.data.layouts.examples import Examples, can_train, is_litter, list_examples
 from sparkdl.data.layouts.matching import Listing, find_wrapper
 from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.spark.columns import quote_column
@@ -67,14 +68,13 @@ def describe_path(spark: SparkSession, path: str) -> tuple[Listing | None, Files
 
 
 def _list_folder(spark: SparkSession, path: str, storage: Files | None, options: Mapping[str, Any]) -> Listing | None:
-    """List a folder or a pattern, unless it holds tables. Without `storage`, names that start with _ are missed."""
+    """List a folder or a pattern, unless it holds tables. Without `storage`, text files count as tables."""
 
     def read_head(name: str) -> bytes:
         file = f"{root}/{name}"
-        if storage is None:
-            rows = spark.read.format("binaryFile").load(escape_glob(file)).where(f"length < {MAX_DOCUMENT_BYTES}")
-            return next((bytes(row.content) for row in rows.select("content").collect()), b"\0")
-        return storage.read_bytes(file) if storage.size(file) < MAX_DOCUMENT_BYTES else b"\0"
+        if storage is None or storage.size(file) > MAX_DOCUMENT_BYTES:
+            return contents.TABLE_HEAD
+        return storage.read_bytes(file)[: contents.HEAD_BYTES]
 
     if isinstance(storage, LocalFiles):
         return list_local_folder(path)
@@ -86,7 +86,7 @@ def _list_folder(spark: SparkSession, path: str, storage: Files | None, options:
         root, paths = _split_root(path, list(map(unquote, source.load(path).inputFiles())))
     paths = [name for name in paths if not is_litter(name)]
     visible = [name for name in paths if not any(map(is_hidden, name.split("/")))]
-    kind = contents.detect_contents(visible, lambda name: read_head(name)[: contents.HEAD_BYTES])
+    kind = contents.detect_contents(visible, read_head)
     return None if kind is None else Listing(root, paths, kind, sample_table)
 
 
@@ -98,15 +98,16 @@ def read_folder(
     info: DataInfo | None,
     expected_columns: Collection[str],
     *,
-    is_declared: bool,
+    file_format: str | None,
 ) -> DataFrame | str | None:
     """Read the images or documents in a folder, with their classes or masks.
 
-    If the format binaryFile `is_declared`, Spark's columns and partitions are kept.
+    `file_format` is that of the files at the folder's top, or binaryFile, whose columns and partitions are kept.
 
     Returns:
         The rows, or the path of the table that has them, or None if the folder holds other data.
     """
+    is_declared = file_format is not None and file_format not in TEXT_FORMATS
     encoding = options.get("encoding")
     options = {key: value for key, value in options.items() if key != "encoding"}
     source = spark.read.format("binaryFile").options(**options)
@@ -116,6 +117,8 @@ def read_folder(
     listing = _list_folder(spark, path, storage, options)
     if listing is None or (is_declared and listing.contents != contents.IMAGES):
         return None
+    if file_format in TEXT_FORMATS and not can_train(listing):
+        return None  # such as plots below a table
     examples = list_examples(listing, storage, spec, info, expected_columns)
     if not isinstance(examples, Examples):
         return examples
