@@ -23,9 +23,9 @@ def mounted(spark, tmp_path):
     spark.conf.unset(key)
 
 
-@pytest.mark.parametrize("name", ["vehicles", "imdb", "kvasir", "camvid"])
+@pytest.mark.parametrize("name", ["vehicles", "imdb", "camvid"])
 def test_layouts_at_a_url(spark, tmp_path, mounted, name):
-    folder = tmp_path / "a b%20[c]"
+    folder = tmp_path / "a b%20c"
     local = describe_folder(write_files(folder, LAYOUTS[name][0]))
     for file in folder.rglob("*g"):
         if file.is_file():

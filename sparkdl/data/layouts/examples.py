@@ -108,14 +108,22 @@ def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing,
         with suppress(OSError, SparkdlError):  # the parent may be closed to the user
             for sibling in storage.listdir(root):
                 if sibling != name and names_masks(sibling) and remove_roles(sibling) in ("", remove_roles(name)):
-                    paths = Location(storage, f"{root}/{sibling}").contents
-                    masks += [f"{sibling}/{path}" for path in paths if not is_litter(path)]
+                    masks += [f"{sibling}/{path}" for path in list_files(storage, f"{root}/{sibling}")]
         own = [f"{listing.root[len(root) :].lstrip('/')}/{path}" for path in listing.paths]
         if masks and (match := matching.ImagesBesideMasks().match(replace(listing, root=root, paths=own + masks))):
             folders = set(map(posixpath.dirname, match.labels.values()))
             own += [path for path in masks if posixpath.dirname(path) in folders]
             return replace(listing, root=root, paths=own), match._replace(splits={})
     return None
+
+
+def list_files(storage: Files, folder: str) -> list[str]:
+    """Return the relative paths of the files below a folder, without litter."""
+    paths = Location(storage, folder).contents
+    if "null" in paths:  # the recursive listing of Hadoop's ViewFs has no names
+        below = {name: list_files(storage, f"{folder}/{name}") for name in storage.listdir(folder)}
+        paths = sorted(posixpath.join(name, path).rstrip("/") for name in below for path in below[name] or [""])
+    return [path for path in paths if not is_litter(path)]
 
 
 def can_train(listing: Listing) -> bool:

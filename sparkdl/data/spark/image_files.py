@@ -6,7 +6,6 @@ import json
 import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -22,7 +21,7 @@ from sparkdl.data.io.files import list_local_folder, sample_table
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
-from sparkdl.data.layouts.examples import Examples, can_train, is_litter, list_examples
+from sparkdl.data.layouts.examples import Examples, can_train, is_litter, list_examples, list_files
 from sparkdl.data.layouts.matching import Listing, find_wrapper
 from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.spark.columns import quote_column
@@ -80,11 +79,11 @@ def _list_folder(spark: SparkSession, path: str, storage: Files | None, options:
         return list_local_folder(path)
     if storage is not None and (location := Location(storage, path)).entries:
         root = location.path.rstrip("/")
-        paths = location.contents
+        paths = list_files(storage, root)
     else:
         source = spark.read.format("binaryFile").options(**options).option("recursiveFileLookup", True)
         root, paths = _split_root(path, list(map(unquote, source.load(path).inputFiles())))
-    paths = [name for name in paths if not is_litter(name)]
+        paths = [name for name in paths if not is_litter(name)]
     visible = [name for name in paths if not any(map(is_hidden, name.split("/")))]
     kind = contents.detect_contents(visible, read_head)
     return None if kind is None else Listing(root, paths, kind, sample_table)
@@ -198,7 +197,8 @@ def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
 def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:
     """Return the text of the files. All are read once here, to report their encoding on the driver."""
     use_driver_python(rows.sparkSession)
-    decode = F.udf(partial(contents.decode_document, encoding=encoding), "text string, is_assumed boolean")
+    columns = "text string, is_assumed boolean"
+    decode = F.udf(lambda data, path: contents.decode_document(data, redact(path), encoding), columns, useArrow=False)
     decoded = decode("content", "path")
     if assumed := rows.where(decoded["is_assumed"]).select("path").collect():
         log.warning(contents.ASSUMED_ENCODING, len(assumed), redact(assumed[0].path))
