@@ -23,7 +23,7 @@ LAYOUTS = {
     "imdb": ("{train,test}/{pos/#.txt,neg/#.txt,urls_pos.txt,a.feat} README", ("train", None, "test"), "pos neg"),
     "news": ("20news-{train,test}/{sci.med,_rec}/5#", ("20news-train", None, "20news-test"), "sci.med _rec"),
     "kvasir": ("Kvasir-SEG/{images,masks}/#.jpg Kvasir-SEG/boxes.json", ROOT, "masks/#.jpg"),
-    "x-rays": ("{CXR_png,masks}/#.png", ROOT, "masks/#.png"),
+    "x-rays": ("{train,test}/{CXR_png,masks}/#.png", ("train", None, "test"), "masks/#.png"),
     "pets": ("images/a_#.jpg annotations/{trimaps/a_#.png,xmls/a_#.xml,list.txt}", ROOT, "trimaps/a_#.png"),
     "voc": ("JPEGImages/{#,x#}.jpg Segmentation{Class,Object}/#.png Annotations/#.xml", ROOT, "Class/#.png"),
     "carvana": ("{train/#,test/x#}.jpg train_masks/#_mask.gif", ROOT, "train_masks/#_mask.gif"),

@@ -5,10 +5,9 @@ from __future__ import annotations
 import posixpath
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import product
 from typing import NamedTuple
 
 from sparkdl.credentials import redact
@@ -135,9 +134,7 @@ class ImagesBesideMasks:
         for name in sorted(folders.keys() - masks):
             images[remove_roles(name)].append(name)
         twins = [(image, mask) for mask in masks for image in images.get(remove_roles(mask), ())]
-        others = folders.keys() - masks
-        if not twins and len(others) == 1 and not names_wearing(min(others)):
-            twins = list(product(others, (name for name in masks if not remove_roles(name))))
+        twins = twins or list(self._find_only_siblings(folders.keys() - masks, masks))
         labels: dict[str, str] = {}
         for image, mask in twins:
             pairs = self._pair(folders[image], folders[mask])
@@ -153,8 +150,17 @@ class ImagesBesideMasks:
             labels |= pairs
         return labels
 
+    def _find_only_siblings(self, others: Collection[str], masks: Sequence[str]) -> Iterator[tuple[str, str]]:
+        """Yield each folder that is plainly named for masks with its one sibling, which may have any name."""
+        for mask in masks:
+            parent, name = posixpath.split(mask)
+            if not remove_roles(name):
+                siblings = [other for other in others if other and posixpath.dirname(other) == parent]
+                if len(siblings) == 1 and not names_wearing(siblings[0]):
+                    yield siblings[0], mask
+
     def _pair_within_folders(self, folders: Mapping[str, list[str]]) -> dict[str, str]:
-        labels = {}
+        labels: dict[str, str] = {}
         for paths in folders.values():
             masks = {path for path in paths if names_masks(get_stem(path)) or get_stem(path).endswith("_L")}
             pairs = self._pair([path for path in paths if path not in masks], sorted(masks)) if masks else {}
@@ -215,7 +221,9 @@ def choose_layout(listing: Listing, *, reads_tables: bool = True) -> Match | Non
     """
     if listing.contents not in (IMAGES, TEXTS):
         raise explain_refusal(listing)
-    layouts = (ImagesBesideMasks(), ClassFolders(), *([TableBesideImages()] if reads_tables else []))
+    layouts: list[ImagesBesideMasks | ClassFolders | TableBesideImages] = [ImagesBesideMasks(), ClassFolders()]
+    if reads_tables:
+        layouts.append(TableBesideImages())
     matches = sorted(filter(None, (layout.match(listing) for layout in layouts)), key=lambda match: -match.strength)
     if len(matches) > 1 and matches[0].strength == matches[1].strength:
         raise DataError(
