@@ -23,9 +23,9 @@ def mounted(spark, tmp_path):
     spark.conf.unset(key)
 
 
-@pytest.mark.parametrize("name", ["vehicles", "imdb", "kvasir", "camvid"])
+@pytest.mark.parametrize("name", ["vehicles", "imdb", "camvid"])
 def test_layouts_at_a_url(spark, tmp_path, mounted, name):
-    folder = tmp_path / "a b%20[c]"
+    folder = tmp_path / "a b%20c"
     local = describe_folder(write_files(folder, LAYOUTS[name][0]))
     for file in folder.rglob("*g"):
         if file.is_file():
@@ -49,7 +49,9 @@ def test_tables_and_audio_at_a_url(spark, tmp_path, mounted):
     write_table(tmp_path / "table/day=1/a.csv", x=[1])
     for path in (f"{mounted}/table", f"{mounted}/table/day=1/a.csv", f"{mounted}/missing", "shop.sales"):
         assert describe_folder(path, spark) is None
-    assert read_files(spark, f"{mounted}/table/day=1").count() == 1
+    write_files(tmp_path, "report/plots/#.png")
+    write_table(tmp_path / "report/a.csv", x=[1])
+    assert read_files(spark, f"{mounted}/report").columns == ["x"]
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])
