@@ -134,7 +134,7 @@ def test_a_job_without_test_rows_shows_decoded_images_only_in_the_report(setting
         (tmp_path / "in" / "ab"[k % 2]).mkdir(parents=True, exist_ok=True)
         image.new("RGB", (24, 16), (255 * (k % 2), k, 0)).save(tmp_path / "in" / "ab"[k % 2] / f"{k}.png")
     settings = [f"--set={each}" for each in (setting, "training.epochs=1")]
-    assert main(["train", "--data", str(tmp_path / "in"), "--output", str(tmp_path), *settings]) == 0
+    assert main(["train", "--data", str(tmp_path / "in"), "--output", str(tmp_path / "model"), *settings]) == 0
     assert "classes (training rows): 'a'" in capsys.readouterr().err
     (record,) = extract_embedded_report_data((tmp_path / "model" / "report.html").read_text())["fits"]
     assert {each["label"] for each in record["examples"]} == {"a", "b"}
