@@ -57,7 +57,8 @@ def convert_loss(
             are_classes = any(takes_class_indices(partial(loss, draw_outputs((k,)))) for k in counts)
         return FunctionLoss.from_function(loss, target="classes" if are_classes else "values", from_logits=are_binary)
     shape: Shape | None = (len(labels),) if len(labels) != 1 else labels[0].shape
-    if len(labels) == 1 and labels[0].element == "string":
+    takes_tags = are_binary or type(loss).__name__ == "BCEWithLogitsLoss"
+    if len(labels) == 1 and (labels[0].element == "string" or (takes_tags and len(set(labels[0].lengths)) > 1)):
         shape = None  # a class, or tags for all outputs
     if are_padded:
         shape = graph.out_shape(graph.in_shape)[:1]

@@ -91,6 +91,12 @@ def test_tags_are_collected_on_spark(spark, labels):
     assert fit(df, task="multilabel").data._label_summary.tag_rows == (7, 7, 7, 7)
 
 
+@pytest.mark.long
+def test_a_pytorch_loss_takes_integer_tags():
+    layers = pytest.importorskip("torch.nn")
+    assert fit(make_table(LISTS), layers.Linear(1, 4), loss=layers.BCEWithLogitsLoss()).targets == (0, 7, 16, 125)
+
+
 def test_classes_are_printed_as_one_bounded_line_of_text():
     stream = io.StringIO()
     fit(make_table(["\x1b[2J\n!", *(f"k{k:02}" * 50 for k in range(50))] * 2), callbacks=Progress(stream))
