@@ -91,6 +91,12 @@ def test_tags_are_collected_on_spark(spark, labels):
     assert fit(df, task="multilabel").data._label_summary.tag_rows == (7, 7, 7, 7)
 
 
+@pytest.mark.long
+def test_a_pytorch_loss_takes_integer_tags():
+    layers = pytest.importorskip("torch.nn")
+    assert fit(make_table(LISTS), layers.Linear(1, 4), loss=layers.BCEWithLogitsLoss()).targets == (0, 7, 16, 125)
+
+
 def test_classes_are_printed_as_one_bounded_line_of_text():
     stream = io.StringIO()
     fit(make_table(["\x1b[2J\n!", *(f"k{k:02}" * 50 for k in range(50))] * 2), callbacks=Progress(stream))
@@ -134,7 +140,7 @@ def test_a_job_without_test_rows_shows_decoded_images_only_in_the_report(setting
         (tmp_path / "in" / "ab"[k % 2]).mkdir(parents=True, exist_ok=True)
         image.new("RGB", (24, 16), (255 * (k % 2), k, 0)).save(tmp_path / "in" / "ab"[k % 2] / f"{k}.png")
     settings = [f"--set={each}" for each in (setting, "training.epochs=1")]
-    assert main(["train", "--data", str(tmp_path / "in"), "--output", str(tmp_path), *settings]) == 0
+    assert main(["train", "--data", str(tmp_path / "in"), "--output", str(tmp_path / "model"), *settings]) == 0
     assert "classes (training rows): 'a'" in capsys.readouterr().err
     (record,) = extract_embedded_report_data((tmp_path / "model" / "report.html").read_text())["fits"]
     assert {each["label"] for each in record["examples"]} == {"a", "b"}
