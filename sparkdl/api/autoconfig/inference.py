@@ -17,12 +17,13 @@ from sparkdl.api.autoconfig.sampling import iterate_distinct_labels, list_leaves
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import SEGMENTATION, DataSpec
 from sparkdl.errors import DataError
+from sparkdl.tasks import Task
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -53,8 +54,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         given = given._replace(earlier_features=[*given.earlier_features, *scalars])
     task = None
     if given.task != SEGMENTATION and given.unlabeled_task is None:
-        label_type = get_logical_type(sample[spec.label_columns[0]].type)
-        task = infer_task(spec, label_type, iterate_distinct_labels(rows, spec.label_columns), given.task)
+        task = _infer_task(rows, sample, spec, given.task)
     config = _report(choose(columns, task, data, given, door))
     profiles = {column.name: column for column in columns if column.name in config.features}
     return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled="mean" in config.options)
@@ -93,6 +93,15 @@ def _list_candidates(sample: pa.Table, data: DataConfig, given: Selection, door:
     ignored = {name.lower() for name in excluded if name}
     names = list(dict.fromkeys(leaf for name in names for leaf in list_leaves(name, sample[name].type, ignored)))
     return match_batch(sample, names), names
+
+
+def _infer_task(rows: Any, sample: pa.Table, spec: DataSpec, named: str | None) -> Task:
+    """Infer the task from the distinct labels of all rows, or from the sample if the labels are lists."""
+    label = sample[spec.label_columns[0]]
+    dtype = get_logical_type(label.type)
+    if is_list(dtype):
+        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), named)
+    return infer_task(spec, dtype, iterate_distinct_labels(rows, spec.label_columns), named)
 
 
 def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_column
 from sparkdl.api.sources import is_spark_frame
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_spark_image_type
+from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
 from sparkdl.data.names import match_batch
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.text.detection import SAMPLE_ROWS
@@ -56,7 +56,7 @@ def iterate_distinct_labels(rows: Any, labels: Sequence[str]) -> Iterator[Sequen
     if not is_spark_frame(rows):
         batches: Iterable[Any] = rows.to_batches() if isinstance(rows, pa.Table) else rows.batches()
         matched = (match_batch(batch, labels) for batch in batches)
-        yield from (_list_distinct(batch[label]) for batch in matched for label in labels)
+        yield from (pc.unique(batch[label]).to_pylist() for batch in matched for label in labels)
         return
     from sparkdl.data.spark.columns import quote_column
 
@@ -73,12 +73,6 @@ def list_leaves(name: str, dtype: pa.DataType, ignored: Collection[str]) -> list
     fields = {f"{name}.{field.name}": field.type for field in dtype}
     kept = {path: kind for path, kind in fields.items() if path.lower() not in ignored}
     return [leaf for path, kind in kept.items() for leaf in list_leaves(path, kind, ignored)]
-
-
-def _list_distinct(labels: pa.Array) -> list[Any]:
-    """Return the distinct values. Arrow cannot compare lists, so those are all returned."""
-    values: list[Any] = (labels if is_list(get_logical_type(labels.type)) else pc.unique(labels)).to_pylist()
-    return values
 
 
 def _match_labels(rows: DataFrame, labels: Sequence[str]) -> DataFrame:
