@@ -254,6 +254,14 @@ class _StackedRNNCache(NamedTuple):
     budget: MemoryBudget | None
 
 
+class _PackedCache(NamedTuple):
+    """Values saved after running the unmasked steps first: their `order` (N, T) and each row's number of them."""
+
+    inner: Any
+    order: Array
+    lengths: Array
+
+
 @dataclass(frozen=True)
 class _Recurrent(Layer):
     """Base class for recurrent layers. Subclasses supply the cell; `LSTM` documents the options."""
@@ -325,11 +333,13 @@ class _Recurrent(Layer):
         between = 2 * (self.layers - 1) * steps * self._output_width
         return add_memory_cost(self, in_shape, replace(total, depth=depth, moved=between))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_StackedRNNCache]]]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_StackedRNNCache]] | _PackedCache]:
         W = p["l0"]["W"]
         if x.ndim != 3 or x.shape[2] != len(W):
             raise InvalidValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
         self.out_shape(x.shape[1:])
+        if ctx.trimmed and self.mask_value == 0 and not (self.return_sequences or self.bidirectional or self.truncate):
+            return self._forward_packed(p, x, ctx)
         seq = np.ascontiguousarray(x.transpose(1, 0, 2), W.dtype)
         mask = find_unmasked_steps(seq, self.mask_value)
         keep = None if mask is None else mask[:, :, None]
@@ -352,7 +362,11 @@ class _Recurrent(Layer):
             seq = np.where(keep, seq, seq.dtype.type(self.mask_value))
         return seq.transpose(1, 0, 2), caches
 
-    def backward(self, p: Params, cache: list[list[_StackedRNNCache]], dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(
+        self, p: Params, cache: list[list[_StackedRNNCache]] | _PackedCache, dy: Array, g: Grads, ctx: Ctx
+    ) -> Array:
+        if isinstance(cache, _PackedCache):
+            return self._backward_packed(p, cache, dy, g, ctx)
         d = dy.transpose(1, 0, 2) if self.return_sequences else None
         for i, (group, runs) in reversed(list(enumerate(zip(self._group_layers_into_stacks(), cache, strict=True)))):
             dxs, dx = [], ctx.dx or i > 0
@@ -366,6 +380,27 @@ class _Recurrent(Layer):
             d = dxs[0] if len(dxs) == 1 else dxs[0] + dxs[1]
         assert d is not None
         return d.transpose(1, 0, 2)
+
+    def _forward_packed(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _PackedCache]:
+        """Move the padding to the end and return the state before it, since the fastest kernels take no mask."""
+        keep = x.any(axis=2)
+        order = np.argsort(~keep, axis=1, kind="stable")
+        lengths = keep.sum(axis=1)
+        rows = np.arange(len(x))
+        states, inner = self._unmasked.forward(p, x[rows[:, None], order], ctx)
+        return states[rows, lengths - 1] * (lengths > 0)[:, None], _PackedCache(inner, order, lengths)
+
+    def _backward_packed(self, p: Params, cache: _PackedCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        inner, order, lengths = cache
+        rows = np.arange(len(dy))
+        dstates = np.zeros((*order.shape, self.units), dy.dtype)
+        dstates[rows, lengths - 1] = dy * (lengths > 0)[:, None]
+        dx = self._unmasked.backward(p, inner, dstates, g, ctx)
+        return dx[rows[:, None], np.argsort(order, axis=1)] if ctx.dx else dy
+
+    @property
+    def _unmasked(self) -> _Recurrent:
+        return replace(self, mask_value=None, return_sequences=True)
 
     @property
     def _output_width(self) -> int:

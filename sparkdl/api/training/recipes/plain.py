@@ -23,6 +23,7 @@ from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
+from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss, Reshape, Sequential
 from sparkdl.nn.zoo.families import LIST_NETWORKS, PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
@@ -58,6 +59,11 @@ class PlainRecipe(Recipe):
 
     def name_rule(self, spec: DataSpec) -> Source:
         return choose_input_recipe(spec).name_rule(spec)
+
+    def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        if self.name in SEQUENCE_NETWORKS and spec.columns:  # tokens that occur once train the embedding of new ones
+            return apply_defaults(spec, min_category_count=2)
+        return spec
 
     def takes_images(self, spec: DataSpec) -> bool:
         return get_image_side(self.name) is not None or len(spec.shape or ()) == 3

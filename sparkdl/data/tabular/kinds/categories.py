@@ -242,7 +242,10 @@ class CategoryFeatureEncoder(Feature):
     def describe_onnx_input(self) -> dict[str, Any]:
         if self.vocabulary is None:
             raise NotImplementedError("its categories are hashed. Train without hash, so that it has a vocabulary.")
-        return {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": self.vocabulary.values.to_pylist()}
+        details = {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": self.vocabulary.values.to_pylist()}
+        if (padding := getattr(self.column.kind, "padding", None)) is not None:
+            details["padding"] = padding
+        return details
 
 
 def _get_printed_scale(arrow_type: pa.DataType) -> int | None:

@@ -42,6 +42,11 @@ def test_the_order_of_words_is_learned_and_rare_words_are_unseen(net, tmp_path, 
     assert "vocabulary" not in caplog.text
 
 
+def test_ids_that_occur_once_train_the_unseen_embedding():
+    model = fit([[7, *range(100 * i + 100, 100 * i + 200)] for i in range(4)], LSTM, declare("categories", length=101))
+    assert model.data.preprocess.features[0].vocabulary.values.to_pylist() == [7]
+
+
 @pytest.mark.parametrize("padding", [0, -100])
 def test_padded_ids_are_encoded_like_unpadded_ones(padding, caplog):
     lists = [[7, 5], [5], [], [9, 7, 5]]

@@ -83,7 +83,7 @@ def is_exportable(case: LayerCase) -> bool:
 
 def is_importable(case: LayerCase) -> bool:
     """Layers with named inputs, per-member weights or masks cannot be imported."""
-    if "classifier-tokens" in case.id or case.id == "mark_steps":
+    if "classifier-tokens" in case.id or case.id in ("mark_steps", "embedding-leading"):
         return False
     return not isinstance(case.layer, MemberDense) and not isinstance(case.in_shape, Inputs)
 

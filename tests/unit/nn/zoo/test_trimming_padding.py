@@ -27,6 +27,8 @@ NETWORKS = {
     for build, sizes in ((zoo.lstm_classifier, LSTM), (zoo.transformer_classifier, TRANSFORMER))
     for name, (shape, options) in INPUTS.items()
 }
+NETWORKS["forward_lstm"] = zoo.lstm_classifier(WORDS, 3, units=3, dim=4), WORDS
+NETWORKS["forward_lstm-tokens"] = zoo.lstm_classifier((STEPS,), 3, 3, vocabulary=9, dim=4, padding="leading"), (STEPS,)
 LISTS = {"gru": (zoo.list_gru(WORDS, 3, 3), WORDS), "attention": (zoo.list_transformer(WORDS, 3, 4, 2), WORDS)}
 
 
