@@ -25,9 +25,9 @@ from sparkdl.data.tabular.column_types import (
     SparseVector,
     Text,
     Time,
-    Words,
 )
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
+from sparkdl.data.tabular.kinds.categories import Words
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.vision.augment import (
     AUGMENTATIONS,

@@ -32,7 +32,6 @@ __all__ = [
     "SparseVector",
     "Text",
     "Time",
-    "Words",
     "has_same_encoding",
     "infer_column_kind",
     "kind_from_json",

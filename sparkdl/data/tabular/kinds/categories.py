@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, cast
+from typing import Any, ClassVar, Literal, cast
 
 import numpy as np
 import pyarrow as pa
@@ -57,7 +57,7 @@ class Category(Kind):
     amounts: Literal["", "decimal-point", "decimal-comma"] = field(default="", kw_only=True)
 
     stored_dtype = "u8"
-    drift_group = "categories"
+    drift_group: ClassVar[Literal["numbers", "categories", "others"]] = "categories"
     is_refitted = True
 
     @property
