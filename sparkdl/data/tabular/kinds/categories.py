@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, cast
+from typing import Any, ClassVar, Literal, cast
 
 import numpy as np
 import pyarrow as pa
@@ -57,7 +57,7 @@ class Category(Kind):
     amounts: Literal["", "decimal-point", "decimal-comma"] = field(default="", kw_only=True)
 
     stored_dtype = "u8"
-    drift_group = "categories"
+    drift_group: ClassVar[Literal["numbers", "categories", "others"]] = "categories"
     is_refitted = True
 
     @property
@@ -242,7 +242,10 @@ class CategoryFeatureEncoder(Feature):
     def describe_onnx_input(self) -> dict[str, Any]:
         if self.vocabulary is None:
             raise NotImplementedError("its categories are hashed. Train without hash, so that it has a vocabulary.")
-        return {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": self.vocabulary.values.to_pylist()}
+        details = {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": self.vocabulary.values.to_pylist()}
+        if (padding := getattr(self.column.kind, "padding", None)) is not None:
+            details["padding"] = padding
+        return details
 
 
 def _get_printed_scale(arrow_type: pa.DataType) -> int | None:
