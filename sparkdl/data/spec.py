@@ -386,13 +386,6 @@ class DataSpec:
         return self.task_name == SEGMENTATION
 
     @property
-    def _stretches_images(self) -> bool:
-        """Whether the label holds amounts, such as positions or counts, which a crop of the image would falsify."""
-        has_probabilities = self.tags or getattr(self._loss, "from_logits", False)
-        is_regression = self.label is not None and self.target == "values" and not has_probabilities
-        return is_regression and self.reading.preserves_images
-
-    @property
     def crop_area(self) -> float | None:
         """The mean share of an image's area in a fit's random resized crops. If set, the shards keep whole images."""
         return self._crop_area
@@ -593,6 +586,23 @@ class DataSpec:
         spec = spec.with_augmentations(())
         unsplit = replace(spec, valid_fraction=0.0, valid_column=None, valid_time=None, _cutoff=None)
         return replace(unsplit, label=None, weight=None, key=(), text=())
+
+
+def forbids_cropping(spec: DataSpec) -> bool:
+    """Return whether the label holds amounts, such as positions or counts, which a crop of the image would falsify."""
+    has_probabilities = spec.tags or getattr(spec._loss, "from_logits", False)
+    is_regression = spec.label is not None and spec.target == "values" and not has_probabilities
+    return is_regression and spec.reading.preserves_images
+
+
+def add_guesses(spec: DataSpec, **options: Any) -> DataSpec:
+    """Return a copy with image options from a sample, which `list_guesses` then names."""
+    return replace(spec, **options, _guessed=(*spec._guessed, *options))
+
+
+def list_guesses(spec: DataSpec) -> tuple[str, ...]:
+    """Name the options that `add_guesses` has set."""
+    return spec._guessed
 
 
 def spec_to_json(spec: DataSpec) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import json
 import logging
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
 
@@ -27,7 +27,7 @@ from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
-from sparkdl.pretrained.images import ImageProcessor
+from sparkdl.pretrained.images import ImageProcessor, describe_processor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, merge_lora_adapters, to_transformers
@@ -231,8 +231,7 @@ class Encoder:
     def to_tensors(self) -> dict[str, Array]:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""
         record = {"format_version": FORMAT_VERSION, "name": self.name, "revision": self.revision}
-        processor = asdict(self.processor) if isinstance(self.processor, Tokenizer) else self.processor._to_record()
-        record |= {"net": nn.encode(self.net), "processor": processor, "configs": self.configs}
+        record |= {"net": nn.encode(self.net), "processor": describe_processor(self.processor), "configs": self.configs}
         tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
         for name, value in self.weights.items():
             if isinstance(value, Int8Matrix):

@@ -76,10 +76,6 @@ class ImageProcessor:
         top = to_integer((image.height - height) / 2)
         return image.crop((left, top, left + width, top + height))
 
-    def _to_record(self) -> dict[str, Any]:
-        """Return the settings to store, without an unset key that earlier releases reject."""
-        return {key: value for key, value in asdict(self).items() if value or key != "pixel_range"}
-
     @classmethod
     def _from_record(cls, record: Mapping[str, Any]) -> ImageProcessor:
         """Rebuild a stored processor. Releases up to 0.2.0 did not store `legacy`."""
@@ -89,6 +85,11 @@ class ImageProcessor:
         """Return the processor that sparkdl 0.2.0 built for the same model."""
         shorter_side = self.shorter_side if self.size < UNCROPPED_SIZE else None
         return ImageProcessor(self.size, shorter_side, self.resample, legacy=True)
+
+
+def describe_processor(processor: Any) -> dict[str, Any]:
+    """Return the settings of a tokenizer or an image processor, without an unset key that earlier releases reject."""
+    return {key: value for key, value in asdict(processor).items() if value or key != "pixel_range"}
 
 
 def _open_rgb(value: bytes | Array, legacy: bool, pixel_range: PixelRange | None) -> Any:

@@ -19,6 +19,7 @@ from sparkdl._typing import Shape
 from sparkdl.api.sources import Source, is_spark_frame
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
+from sparkdl.data.spec import add_guesses, forbids_cropping, list_guesses
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.masks import decode_mask, have_conflicts
@@ -74,9 +75,8 @@ def describe_images(
     shape = spec.shape or (known.shape if known else None)
     if compares:
         is_free = is_local or (shape is None and not keeps_size)
-        spec = _choose_decoding(
-            spec, spaced() if is_free or any(x.size for x in _read_files(first, 0, read_deep_pixels)) else first
-        )
+        is_deep = any(pixels.size for pixels in _read_files(first, 0, read_deep_pixels))
+        spec = _choose_decoding(spec, spaced() if is_free or is_deep else first)
     if keeps_size:
         return spec
     if shape is None:
@@ -85,8 +85,8 @@ def describe_images(
     has_arrays = any(unnest(get_logical_type(field.type))[0] for field in labels)
     resize = _choose_resize(spec, known, spec.has_masks or (has_arrays and not spec.tags))
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
-    guessed = (*spec._guessed, "resize") if spec.resize == "none" else spec._guessed
-    return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize, _guessed=guessed)
+    described = replace(spec, image="spark" if is_spark else "encoded", shape=shape)
+    return add_guesses(described, resize=resize) if spec.resize == "none" else described
 
 
 def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
@@ -119,10 +119,10 @@ def _revise_guesses(spec: DataSpec, known: DataInfo | None) -> DataSpec:
     options: dict[str, Any] = {}
     for name in ("pixel_range", "palette"):
         stored = getattr(known.spec, name) if known else None
-        is_open = name in spec._guessed or getattr(spec, name) is None
+        is_open = name in list_guesses(spec) or getattr(spec, name) is None
         if is_open and (stored or not spec.reading.preserves_images):
             options[name] = stored
-    if "resize" in spec._guessed:
+    if "resize" in list_guesses(spec):
         options["resize"] = _choose_resize(replace(spec, resize="none"), known, spec.resize == "stretch")
     return replace(spec, **options, _guessed=())
 
@@ -132,7 +132,7 @@ def _choose_resize(spec: DataSpec, known: DataInfo | None, needs_whole_image: bo
     for each in (spec, known.spec if known else spec):
         if each.resize != "none":
             return each.resize
-    return "stretch" if needs_whole_image or spec._stretches_images else "crop"
+    return "stretch" if needs_whole_image or forbids_cropping(spec) else "crop"
 
 
 def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Rows:
@@ -144,17 +144,16 @@ def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Ro
 
 def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
     """Add the range of deep pixels and the meaning of palettes, from rows of an image and possibly a mask."""
-    options: dict[str, Any] = {}
     if spec.pixel_range is None and (span := choose_pixel_range(_read_files(rows, 0, read_deep_pixels))):
         log.info("the images have more than 8 bits, and are scaled from %g to %g. See data.pixel_range", *span)
-        options["pixel_range"] = span
+        spec = add_guesses(spec, pixel_range=span)
     if spec.palette is None and len(rows[0]) > 1:
         swatches = {swatch for mask in _read_files(rows, 1, decode_mask) for swatch in mask.swatches}
         colors_repeat = len({swatch.color for swatch in swatches}) <= len(rows)  # or else they are drawn at random
         if colors_repeat and have_conflicts(swatches):
             log.info("the palettes of the masks differ, so each color is one class. See data.palette")
-            options["palette"] = "colors"
-    return replace(spec, **options, _guessed=(*spec._guessed, *options))
+            spec = add_guesses(spec, palette="colors")
+    return spec
 
 
 def _read_files(rows: Rows, column: int, read: Callable[[Any], T | None]) -> Iterator[T]:

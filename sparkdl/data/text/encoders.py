@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from sparkdl._typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.info import DataInfo
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, forbids_cropping
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
@@ -125,7 +125,7 @@ def _adapt_processor(encoder: Encoder, spec: DataSpec) -> Encoder:
 
     if not isinstance(processor := encoder.processor, ImageProcessor):
         return encoder
-    shorter_side = None if spec._stretches_images else processor.shorter_side
+    shorter_side = None if forbids_cropping(spec) else processor.shorter_side
     return replace(encoder, processor=replace(processor, shorter_side=shorter_side, pixel_range=spec.pixel_range))
 
 

@@ -229,8 +229,10 @@ class Image(PretrainedKind):
         return "text"
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        from sparkdl.pretrained.images import describe_processor
+
         feature = cast(PretrainedFeatureEncoder, super().fit(column, stats))
-        return replace(feature, image_processor=self._processor._to_record())
+        return replace(feature, image_processor=describe_processor(self._processor))
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         encoder = self.get_encoder()

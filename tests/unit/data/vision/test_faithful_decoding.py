@@ -146,6 +146,15 @@ def test_oversized_images_and_shapes_are_refused_before_decoding(side):
         fit(SENSOR, shape=(side, side, 1))
 
 
+@pytest.mark.long
+def test_spark_chooses_the_same_range_and_reports_clipping(spark, caplog):
+    df = spark.createDataFrame(pa.table({"x": SENSOR, "y": [0, 1] * 4}))
+    options = {"training": {"epochs": 1}, "workers": 1}
+    assert sparkdl.fit(df, "cnn", DataSpec("x", "y"), **options).data.spec.pixel_range == (137, 336)
+    sparkdl.fit(df, "cnn", DataSpec("x", "y", pixel_range=(0, 300)), **options)
+    assert "1 row(s) have pixels outside" in caplog.text
+
+
 def test_a_lack_of_memory_is_no_invalid_row(monkeypatch):
     def fail(image):
         raise MemoryError
