@@ -180,7 +180,8 @@ def _load_deep_pixels(file: Any, data: bytes) -> Array | None:
         return None
     with import_pillow().Image.open(io.BytesIO(data)) as low_bytes:
         low_bytes.tile = tiles
-        return (np.asarray(file).astype(np.uint16) << 8 | np.asarray(low_bytes))[:, :, :3]
+        values: Array = np.asarray(file).astype(np.uint16) << 8 | np.asarray(low_bytes)
+    return values[:, :, :3]
 
 
 def _swap_byte_order(tile: Any) -> Any:

@@ -169,11 +169,11 @@ def _read_files(rows: Rows, column: int, read: Callable[[Any], T | None]) -> Ite
 
 def _measure_image(content: Any, declared: Shape | None) -> Shape | None:
     if isinstance(content, dict):
-        return spark_image_to_array(content, None).shape
+        return tuple(spark_image_to_array(content, None).shape)
     if not IMAGE_SIGNATURE.match(content) or len(content) == math.prod(declared or ()):  # raw pixels
         return None
     image, size = open_reduced_image(content, None, lambda size: 1 / max(size), False, ANY_RANGE)
-    return *size, len(image.getbands())
+    return size[0], size[1], len(image.getbands())
 
 
 def _choose_shape(shapes: list[Shape], max_side: int, channels: int | None) -> Shape:
