@@ -205,7 +205,8 @@ def reads_signals(info: DataInfo, model: Model) -> bool:
 
 
 def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults) -> Regularization:
-    if isinstance(info.shape, Inputs):
+    first = next(iter(getattr(model.net, "layers", ())), None)
+    if isinstance(info.shape, Inputs) and not isinstance(first, Embedding):  # which reads one list of tokens
         return values.tables
     if reads_signals(info, model):
         return values.signals

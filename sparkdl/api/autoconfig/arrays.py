@@ -18,6 +18,7 @@ from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.data import Categories, DataInfo, DataSpec, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.defaults.columns import fill_identifier_defaults
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LIST_LENGTH
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
@@ -67,10 +68,10 @@ def describe_arrays(
     is_open = takes_sequences and not reads_tokens and known is None and spec.shape is None
     if is_open and is_text(kind):
         longest = max(profile().longest_text, 2)
-        return replace(spec, columns={field.name: Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS))})
+        return _learn_vocabulary(spec, Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS)))
     if is_open and depth == 1 and (lists := (column := profile()).lists) and lists.is_discrete and not lists.is_signal:
         longest = max(_measure_lengths(spec, source, column)[1], 2)
-        return replace(spec, columns={field.name: Categories(length=longest, padding=lists.padding)})
+        return _learn_vocabulary(spec, Categories(length=longest, padding=lists.padding))
     if not depth:
         described: DataSpec = IMAGE_RULES["files"](spec, source, kind, known, side)
         return described
@@ -90,6 +91,11 @@ def describe_arrays(
     elif not (side and depth == 2 and (shape := profile().shape)):
         return spec
     return replace(spec, shape=(*shape, 1) if side and len(shape) == 2 else shape)
+
+
+def _learn_vocabulary(spec: DataSpec, kind: Categories) -> DataSpec:
+    """Give the feature a kind with a vocabulary. As with identifiers, rare tokens train the embedding of new ones."""
+    return fill_identifier_defaults(replace(spec, columns={spec.features[0]: kind}))
 
 
 def _describe_steps(

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -205,21 +205,24 @@ class ListTokens(Layer):
 
 @dataclass(frozen=True)
 class MarkSteps(Layer):
-    """Appends a feature that is 0 in the all-zero steps at the start of a sequence, and 1 from then on.
+    """Adds 2^-10 to the all-zero steps of a sequence that follow its first other step.
 
     Layers with `mask_value=0` then skip the padding of `data.pad`, but not a silence within a recording.
 
-    Shapes: input (N, T, D); output (N, T, D + 1).
+    Shapes: input and output (N, T, D).
     """
+
+    MARK: ClassVar[float] = 2.0**-10
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence_shape("MarkSteps", in_shape)
-        return in_shape[0], in_shape[1] + 1
+        return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        is_step = np.logical_or.accumulate(x.any(axis=2, keepdims=True), axis=1)
-        return np.concatenate([x, is_step], axis=2), None
+        is_nonzero = x.any(axis=2, keepdims=True)
+        is_silent = np.logical_or.accumulate(is_nonzero, axis=1) & ~is_nonzero
+        return x + self.MARK * is_silent.astype(x.dtype), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return dy[:, :, :-1]
+        return dy

@@ -97,7 +97,9 @@ class PlainRecipe(Recipe):
             return lambda shape, _: Sequential([self.net(shape, 1), Reshape(shape[:2])])
         if self.name in (*SEQUENCE_NETWORKS, *LIST_NETWORKS) and networks.NETWORKS.select(info.spec).skips_padding:
             config = getattr(self.net, "__self__", ModelConfig(self.name))
-            if info.spec.pad and self.name in SEQUENCE_NETWORKS:
+            # A file of weights does not say whether its network was masked.
+            has_bare_weights = origin.is_warm_start and origin.data is None
+            if info.spec.pad and self.name in SEQUENCE_NETWORKS and not has_bare_weights:
                 config = replace(config, args={"padding": "leading", **config.args})
             return lambda shape, outputs: trim_padding(config.build_network(shape, outputs))
         return self.net

@@ -106,7 +106,7 @@ def test_token_lists_may_vary_in_length(net, padding):
 def test_padded_series_are_centered_without_their_padding(tmp_path):
     runtime = pytest.importorskip("onnxruntime")
     x = [[[290.0 + i % 2, 5.0 + t] for t in range(1 + i % 3)] for i in range(30)]
-    fit(x, LSTM, epochs=80).save(tmp_path / "model")
+    fit(x, LSTM, epochs=40).save(tmp_path / "model")
     model = sparkdl.load(tmp_path / "model")
     assert model.predict_labels(x[:6]).tolist() == [0, 1] * 3
     model.save_onnx(tmp_path / "model.onnx")
