@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from sparkdl._compat import upgrade_keys
-from sparkdl.api.autoconfig.features import DEFAULT_ENCODER
+from sparkdl.api.autoconfig.kinds import DEFAULT_ENCODER
 from sparkdl.cli._image_columns import reads_image_folder
 from sparkdl.config.load import apply_override, parse_file
 from sparkdl.errors import ConfigError, MissingDependencyError

@@ -7,7 +7,7 @@ import logging
 import os
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.api.autoconfig.features import DEFAULT_ENCODER
+from sparkdl.api.autoconfig.kinds import DEFAULT_ENCODER
 from sparkdl.api.autoconfig.opening import open_folder
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.credentials import redact

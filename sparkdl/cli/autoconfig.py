@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from sparkdl.api.autoconfig import inference
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.features import UNLABELED_TASKS, Selection
+from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles

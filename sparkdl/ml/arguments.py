@@ -14,8 +14,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, load
-from sparkdl.api.autoconfig.features import Selection
 from sparkdl.api.autoconfig.inference import infer_network
+from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.autoconfig.targets import resolve_mask_target
 from sparkdl.api.frames import convert_frame, is_rdd
 from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame

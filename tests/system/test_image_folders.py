@@ -14,7 +14,7 @@ from PIL import Image
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.__main__ import main
-from sparkdl.api.autoconfig import features
+from sparkdl.api.autoconfig import kinds
 from sparkdl.cli import _encoders, _engine, _image_columns
 from sparkdl.cli.commands import train
 from sparkdl.data import read_path
@@ -30,7 +30,7 @@ CLASSES = {"red, dark": 0, "sky blue": 2}  # the bright channel of each
 def pictures(tmp_path, monkeypatch):
     """Write pictures/CLASS/N.jpg to the working directory, and choose a tiny default encoder."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(features, "DEFAULT_ENCODER", str(GOLDEN / "resnet"))
+    monkeypatch.setattr(kinds, "DEFAULT_ENCODER", str(GOLDEN / "resnet"))
     rng = np.random.default_rng(0)
     for name, channel in CLASSES.items():
         Path("pictures", name).mkdir(parents=True)

@@ -10,7 +10,7 @@ from functools import cache
 import pyarrow as pa
 
 from sparkdl._typing import Shape
-from sparkdl.api.autoconfig.features import LONG_ROW_RATIO, SHORT_LIST
+from sparkdl.api.autoconfig.kinds import LONG_ROW_RATIO, SHORT_LIST
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.sampling import sample_and_profile
 from sparkdl.api.sources import Source

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.features import Kinds, Selection, select_features
+from sparkdl.api.autoconfig.features import Kinds, select_features
 from sparkdl.api.autoconfig.profile import ColumnProfile
+from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.data.io.arrow import get_element_type

@@ -9,11 +9,11 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
 from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.features import Selection
 from sparkdl.api.autoconfig.files import find_file_content
 from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.autoconfig.sampling import iterate_distinct_labels, list_leaves, read_sample, sample_and_profile
+from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig

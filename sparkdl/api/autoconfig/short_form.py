@@ -12,9 +12,9 @@ import numpy as np
 from sparkdl._text import format_names, match_name
 from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
 from sparkdl.api.autoconfig.choice import choose
-from sparkdl.api.autoconfig.features import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.opening import open_folder, open_rows, select_split
+from sparkdl.api.autoconfig.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
 from sparkdl.api.frames import is_instance, is_rdd
 from sparkdl.api.model import TrainedModel

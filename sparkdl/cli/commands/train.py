@@ -21,8 +21,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
-from sparkdl.api.autoconfig.features import SPLIT_KEYS
 from sparkdl.api.autoconfig.inference import infer_config
+from sparkdl.api.autoconfig.selection import SPLIT_KEYS
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job

@@ -53,9 +53,8 @@ def _emit_nonzero_mask(writer: GraphWriter, x: ExportedTensor, is_cumulative: bo
 def _emit_mark_steps(writer: GraphWriter, layer: MarkSteps, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     started, nonzero = (_emit_nonzero_mask(writer, x, is_cumulative) for is_cumulative in (True, False))
     silent = writer.add_node("Sub", [started.name, nonzero.name], started.shape)
-    marks = writer.add_node(
-        "Mul", [silent.name, writer.add_weight(f"{path}.mark", np.array([layer.MARK]))], silent.shape
-    )
+    mark = writer.add_weight(f"{path}.mark", np.array([layer.MARK]))
+    marks = writer.add_node("Mul", [silent.name, mark], silent.shape)
     return writer.add_node("Add", [writer.restore_axis_order(x).name, marks.name], x.shape)
 
 

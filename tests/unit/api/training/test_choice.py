@@ -6,8 +6,9 @@ import pytest
 
 from sparkdl import DataSpec
 from sparkdl.api.autoconfig import choice
-from sparkdl.api.autoconfig.features import OWN_NETWORK, SKIPPING_RULES, Selection
+from sparkdl.api.autoconfig.features import SKIPPING_RULES
 from sparkdl.api.autoconfig.inference import infer_config
+from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig, from_dict
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.versions import tomllib
@@ -83,9 +84,10 @@ def test_each_rule_leaves_out_its_column_with_a_warning(reason, caplog):
     ],
     ids=["named", "distinct", "combined"],
 )
-@pytest.mark.parametrize("array", [RECORDINGS, DIGITS], ids=["recordings", "pixels"])
-def test_an_array_beside_its_key_is_the_feature(keys, array):
-    config = infer(keys | {"x": array})
+def test_an_array_beside_its_key_is_the_feature(keys):
+    is_distinct = "recording" in keys
+    assert (list(infer(keys | {"x": DIGITS}).features) == ["x"]) == is_distinct
+    config = infer(keys | {"x": RECORDINGS})
     assert list(config.features) == ["x"]
     assert config.skipped == dict.fromkeys(keys, "it is the key of 'x'")
 

@@ -1,0 +1,79 @@
+"""What the user has chosen about the columns and the network, and what therefore is not inferred."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl.config.settings import get_revision
+from sparkdl.data.spec import SCALING, SEGMENTATION
+from sparkdl.nn.zoo.families import get_image_side
+from sparkdl.tasks import Task
+from sparkdl.tasks.registry import APPLICATIONS, TASKS
+
+OWN_NETWORK = "the network"  # stands for layers, a function or a module
+UNLABELED_TASKS = tuple(app.name for app in APPLICATIONS if app.reads_unlabelled_rows)
+SPLIT_KEYS = ("valid_fraction", "valid_column", "valid_time")
+
+
+class Selection(NamedTuple):
+    """The user's settings, as far as the choice of a configuration depends on them.
+
+    Attributes:
+        features: The feature columns. By default, all usable columns.
+        exclude: Columns to leave out.
+        task: "classification", "regression" or the name of another task.
+        earlier_features: The only columns that may be features, because an earlier release's checkpoint had no others.
+        network: The name of the network, or OWN_NETWORK.
+        shape: `data.shape`.
+        has_image_options: Whether `data.image` is set.
+        has_columns: Whether `data.columns` is set.
+        has_scaling: Whether a key of the scaling is set.
+        has_split: Whether the validation rows are set.
+        reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
+    """
+
+    features: Sequence[str] = ()
+    exclude: Sequence[str] = ()
+    task: str | None = None
+    earlier_features: Sequence[str] | None = None
+    network: str | None = None
+    shape: tuple[int, ...] = ()
+    has_image_options: bool = False
+    has_columns: bool = False
+    has_scaling: bool = False
+    has_split: bool = False
+    reads_contents: bool = True
+
+    def add_options(self, options: Mapping[str, Any]) -> Selection:
+        """Return a copy that knows which arguments of `DataSpec` the user has set."""
+        return self._replace(
+            shape=() if options.get("shape") is None else tuple(np.ravel(options["shape"])),
+            has_image_options=options.get("image", "none") != "none",
+            has_columns=bool(options.get("columns")),
+            has_scaling=not options.keys().isdisjoint(SCALING),
+            has_split=self.has_split or not options.keys().isdisjoint(SPLIT_KEYS),
+        )
+
+    def keep_to(self, checkpoint: Mapping[str, Any]) -> Selection:
+        """Return a copy that repeats the choices of the release that wrote a checkpoint with these settings."""
+        revision = get_revision(checkpoint)
+        features = checkpoint.get("data.features") if revision < 2 else None
+        return self._replace(earlier_features=features, reads_contents=self.reads_contents and revision >= 3)
+
+    @property
+    def declares_array(self) -> bool:
+        """Whether the user treats the features as one array."""
+        return bool(self.shape) or self.has_scaling
+
+    @property
+    def takes_images(self) -> bool:
+        """Whether the task or the network reads nothing but images."""
+        return self.task == SEGMENTATION or self.has_image_options or get_image_side(self.network) is not None
+
+    @property
+    def unlabeled_task(self) -> Task | None:
+        """The named task if it needs no label."""
+        return TASKS[self.task] if self.task in UNLABELED_TASKS else None
