@@ -150,13 +150,15 @@ def _choose_array_options(situation: Situation, network: str, default: str) -> M
     if kind == "recording":
         return {"pad": network in ("mlp", default)}
     is_array = kind == "array" and not given.has_columns
-    if not (is_array and door.scales_any_array) and not network == default == "mlp":
+    is_for_mlp = network == "mlp" and (kind == "array" or default == "mlp")
+    if not (is_for_mlp or (is_array and door.scales_any_array)):
         return {}
     options: dict[str, Any] = {}
     if column.pixel_scale and given.reads_contents and not given.has_scaling:
         # A pixel's own deviation would magnify its rare strokes. The median is the background, which becomes zero.
         mean, std = (float(f"{value:.3g}") for value in column.pixel_scale)
-        options = {"mean": [mean], "std": [std]}
+        channels = given.shape[-1] if len(given.shape) > 1 else 1
+        options = {"mean": [mean] * channels, "std": [std] * channels}
     elif door.scales_any_array or not given.has_scaling:
         options["standardize"] = True
     if door.splits_arrays and not given.has_split:

@@ -91,10 +91,14 @@ def _resolve_files(
     )
     if any(column.holds == "images" for column in columns):
         return list(columns), {} if given.features else dict.fromkeys(paths + names, "it names the image files"), []
-    warnings = [f"column {name!r} is read as strings: it names files, but no images beside the table" for name in names]
+    warnings = [f"column {name!r} names files, but is read as strings: no such images are found" for name in names]
     has_features = any(not column.is_row_id and column.name not in paths + ids + names for column in columns)
     if given.takes_images or not has_features:
-        images = paths or ids[:1]
+        images = paths or ids
+        if not paths and len(ids) > 1:
+            raise DataError(
+                f"One column must name the images; got {format_names(ids)}. Choose it with features= or --features."
+            )
     else:
         images = paths if given.features else []
         warnings += [
@@ -128,7 +132,7 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
     images = [column.name for column in columns if column.holds == "images"]
     # Beside a flat array, ids that repeat are features, as in a table of ratings.
     has_nested = any(column.lists and column.lists.depth > 1 for column in columns)
-    keys = {column.name for column in columns if column.is_key and (has_nested or column.is_distinct)}
+    keys = {column.name for column in columns if column.is_key and (has_nested or _names_rows(column))}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
     if given.takes_images and images:
         reason = f"{given.network or given.task or 'the network'} reads only images"
@@ -143,8 +147,24 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
         main = others[0].name
         reason = f"it is the key of {main!r}"
     else:
-        return None, {}
+        return None, _find_keys_of_lists(columns, given)
     return main, {column.name: reason for column in columns if column.name != main and column.holds != "other"}
+
+
+def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> dict[str, str]:
+    """Return the distinct key beside nothing but lists of varying length. It could only leak the order of the rows."""
+    lists = [column.name for column in columns if column.lists and column.lists.varies and column.lists.depth == 1]
+    others = [column for column in columns if column.name not in lists]
+    if not lists or len(others) != 1 or not given.reads_contents or given.network == OWN_NETWORK or given.has_columns:
+        return {}
+    (key,) = others
+    is_key = key.is_key and key.is_distinct and key.kind != "time"
+    return {key.name: f"it is the key of {format_names(lists)}"} if is_key else {}
+
+
+def _names_rows(column: ColumnProfile) -> bool:
+    """Return whether distinct values are names. Integers may also be amounts, so their column must be named so."""
+    return column.is_row_id or (column.is_distinct and is_text(column.type))
 
 
 def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | None:

@@ -11,20 +11,24 @@ import pyarrow as pa
 from sparkdl.data.io.arrow import is_spark_image_type, is_text
 from sparkdl.data.io.image_files import find_table_folder
 from sparkdl.data.layouts.named_files import find_named_files
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files
 
 FileContent = Literal["images", "image paths", "image ids", "file names"]
 
 SAMPLE_VALUES = 50
+IMAGE_WORD = re.compile(r"(?i)(image|img|photo|picture|file)(_?(name|number|no))?$")
 OTHER_FILE_NAME = re.compile(r"(?is).+\.(wav|mp[34]|flac|ogg|m4a|avi|mov|mkv|dcm|nii(\.gz)?|np[yz]|mat|h5|pt|pdf|txt)")
 
 
-def find_file_content(column: pa.Array, table_path: str) -> FileContent | None:
+def find_file_content(name: str, column: pa.Array, table_path: str) -> FileContent | None:
     """Return how most values hold or name files, or None if they do not. Names are looked up beside the table."""
     if is_spark_image_type(column.type):
         return "images"
     content = _classify_values(column, table_path) if holds_image_files(column.type) else None
-    may_be_names = is_text(column.type) or pa.types.is_integer(column.type)
+    # Any integers may equal the names of numbered files, so the column's name must agree.
+    is_id = IDENTIFIER_NAME.search(name) or IMAGE_WORD.search(name)
+    may_be_names = is_text(column.type) or (pa.types.is_integer(column.type) and is_id)
     if content in (None, "file names") and may_be_names and table_path:
         names = column.drop_null()[:SAMPLE_VALUES].cast(pa.string()).to_pylist()
         if names and find_named_files(table_path, names):

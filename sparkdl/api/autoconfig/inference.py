@@ -57,7 +57,8 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         task = _infer_task(rows, sample, spec, given.task)
     config = _report(choose(columns, task, data, given, door))
     profiles = {column.name: column for column in columns if column.name in config.features}
-    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled="mean" in config.options)
+    is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
+    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled=is_scaled)
 
 
 def infer_network(rows: DataFrame, data: DataConfig, given: Selection) -> InferredConfig:
@@ -107,5 +108,5 @@ def _infer_task(rows: Any, sample: pa.Table, spec: DataSpec, named: str | None) 
 def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
     """Return whether labels are image files or their paths. Paths that repeat are classes."""
     values = decode_arrow_encodings(sample[spec.label_columns[0]].combine_chunks())
-    content = find_file_content(values, path)
+    content = find_file_content(spec.label_columns[0], values, "" if is_number(values.type) else path)
     return content == "images" or (content in ("image paths", "image ids") and 2 * len(values.unique()) > len(values))

@@ -45,7 +45,8 @@ def _name_nested_kind(column: ColumnProfile, given: Selection) -> str:
 def _choose_list_kind(column: ColumnProfile, lists: ListProfile, given: Selection, is_alone: bool) -> dict[str, Any]:
     reads_contents = given.reads_contents and not given.declares_array and given.unlabeled_task is None
     has_one_size = not lists.varies and not is_text(column.type.value_type)
-    if is_alone and has_one_size and (column.holds == "array" or not reads_contents):
+    is_array = has_one_size and (column.holds == "array" or not reads_contents)
+    if is_alone and (is_array or given.shape):
         return {"kind": "array", "shape": (lists.longest,)}
     length = min(lists.longest or 1, MAX_TABLE_LIST if reads_contents else SHORT_LIST)
     if length > LONG_ROW_RATIO * lists.usual:

@@ -17,8 +17,9 @@ TOKEN_NAME = re.compile(r"(?i)(.*[_ .])?(input_?ids|token_?ids|tokens)")
 MAX_VALUES = 1 << 20  # whose content is examined
 USUAL_SHARE = 0.99
 MIN_PADDED_LENGTHS = 3
-MIN_TOKENS = 8  # distinct ones; fewer values are as well read by position
+MIN_TOKENS = 25  # distinct ones; fewer values are as well read by position
 MIN_TOKEN_REPEATS = 2
+MAX_SPREAD = 0.2  # deviation as a share of the range, which is 0.29 for uniform values
 MIN_LEVELS = 32  # of a signal that is stored as integers
 MIN_CORRELATION = 0.7  # between its neighboring steps
 MIN_TURN_SHARE = 0.2  # of its steps, in each direction. Sorted ids have similar neighbors too.
@@ -74,17 +75,23 @@ def profile_lists(name: str, lists: pa.Array) -> tuple[Literal["array", "recordi
 
 
 def _is_signal(x: Array, lengths: Array) -> bool:
-    """Return whether the joined lists x of these lengths are measurements: negative at times, or smooth."""
-    if len(np.unique(x[x < 0])) > 1:  # one negative value may be padding
+    """Return whether the joined lists x of these lengths are measurements: smooth, or gathered around zero."""
+    # One negative value may be padding, and hashed ids spread evenly over their range.
+    if len(np.unique(x[x < 0])) > 1 and x.std() < MAX_SPREAD * np.ptp(x):
         return True
-    row = np.repeat(np.arange(len(lengths)), lengths)
-    steps = np.diff(x)[np.diff(row) == 0]
+    steps = np.diff(x)[np.diff(np.repeat(np.arange(len(lengths)), lengths)) == 0]
     if len(np.unique(x)) < MIN_LEVELS or not steps.any():
         return False
-    deviations = x - (np.bincount(row, x) / np.maximum(np.bincount(row), 1))[row]
-    correlation = 1 - np.square(steps).sum() / (2 * np.square(deviations).sum())
+    correlation = 1 - np.square(steps).sum() / (2 * len(x) * _measure_variance_within(x, lengths))
     rising = (steps[steps != 0] > 0).mean()
     return bool(correlation > MIN_CORRELATION and MIN_TURN_SHARE < rising < 1 - MIN_TURN_SHARE)
+
+
+def _measure_variance_within(x: Array, lengths: Array) -> float:
+    """Return the variance of the joined lists x around the mean of each list."""
+    row = np.repeat(np.arange(len(lengths)), lengths)
+    means = np.bincount(row, x) / np.maximum(np.bincount(row), 1)
+    return float(np.square(x - means[row]).mean())
 
 
 def _find_padding(x: Array) -> int | None:
@@ -98,6 +105,8 @@ def _find_padding(x: Array) -> int | None:
         if not is_at_end or len({*lengths}) < MIN_PADDED_LENGTHS:
             continue
         tokens = lists[is_used]
-        if MIN_TOKENS <= len(np.unique(tokens)) <= len(tokens) / MIN_TOKEN_REPEATS and not _is_signal(tokens, lengths):
+        has_vocabulary = MIN_TOKENS <= len(np.unique(tokens)) <= len(tokens) / MIN_TOKEN_REPEATS
+        has_levels = 2 * _measure_variance_within(tokens, lengths) < tokens.var()  # as each shop's sales do
+        if has_vocabulary and not has_levels and not _is_signal(tokens, lengths):
             return int(padding)
     return None

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.files import FileContent, find_file_content
@@ -42,6 +43,7 @@ Content = FileContent | Literal["values", "file metadata", "vector", "array", "r
 
 MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
 DENSITY_ROWS = 10
+LONGEST_TEXTS = 10
 MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
 MAX_KEY_COLUMNS = 3
 MIN_COLLISIONS = 5  # that chance would cause among columns that are no key
@@ -124,14 +126,20 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
     return ColumnProfile(
         name,
         dtype,
-        find_file_content(values, path) or ("values" if kind else "other"),
+        find_file_content(name, values, path) or ("values" if kind else "other"),
         kind,
-        longest_text=int(count_words(values).max(initial=0)) if is_text(dtype) else 0,
+        longest_text=_count_most_words(values) if is_text(dtype) else 0,
         is_distinct=is_distinct,
         is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
         is_saved_index=_is_saved_index(name, sample),
         may_hold_codes=_may_hold_codes(name, sample),
     )
+
+
+def _count_most_words(texts: pa.Array) -> int:
+    """Return the most words among the longest texts, because splitting all would be slow."""
+    longest = pc.sort_indices(pc.negate(pc.binary_length(texts)))[:LONGEST_TEXTS]
+    return int(count_words(texts.take(longest)).max(initial=0))
 
 
 def _is_discrete(dtype: pa.DataType) -> bool:
@@ -142,9 +150,9 @@ def _form_key(parts: pa.Table) -> bool:
     """Return whether no combination of a few columns repeats, although chance would repeat several."""
     if not 1 < parts.num_columns <= MAX_KEY_COLUMNS:
         return False
-    columns = [column.to_pylist() for column in parts.columns]
-    combinations = math.prod(len({*values}) for values in columns)
-    is_unique = len({*zip(*columns, strict=True)}) == parts.num_rows
+    columns = [decode_arrow_encodings(column.combine_chunks()).dictionary_encode() for column in parts.columns]
+    combinations = math.prod(len(column.dictionary) + bool(column.null_count) for column in columns)
+    is_unique = len({*zip(*(column.indices.to_pylist() for column in columns), strict=True)}) == parts.num_rows
     return is_unique and parts.num_rows**2 > 2 * MIN_COLLISIONS * combinations
 
 

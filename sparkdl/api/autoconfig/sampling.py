@@ -12,6 +12,7 @@ from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_column
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
+from sparkdl.data.ml_attributes import MAX_ENTRIES
 from sparkdl.data.names import match_batch
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.text.detection import SAMPLE_ROWS
@@ -46,7 +47,9 @@ def sample_and_profile(rows: Any, name: str) -> ColumnProfile:
     sample = read_sample(rows, count=FEW_ROWS)[name]
     column = profile_column(name, sample, rows)
     count = min(SAMPLE_ROWS, FEW_ROWS * SAMPLE_BYTES // max(sample.nbytes, 1))
-    if column.holds not in ("values", "recording", "tokens") or min(count, len(sample) + 1) <= FEW_ROWS:
+    may_be_pixels = len(column.shape) == 1 and column.shape[0] > MAX_ENTRIES
+    needs_more = may_be_pixels or column.holds in ("values", "recording", "tokens")
+    if not needs_more or min(count, len(sample) + 1) <= FEW_ROWS:
         return column
     return profile_column(name, read_sample(rows, count=count)[name], rows)
 

@@ -50,7 +50,7 @@ class Selection(NamedTuple):
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that knows which arguments of `DataSpec` the user has set."""
         return self._replace(
-            shape=() if options.get("shape") is None else tuple(np.ravel(options["shape"])),
+            shape=() if options.get("shape") is None else tuple(np.ravel(options["shape"]).tolist()),
             has_image_options=options.get("image", "none") != "none",
             has_columns=bool(options.get("columns")),
             has_scaling=not options.keys().isdisjoint(SCALING),

@@ -141,7 +141,9 @@ def _complete_arguments(data: Any, wishes: Wishes, has_validation_set: bool, imp
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", "classification")
-    given = Selection(exclude=excluded, has_split=has_validation_set).keep_to(read_settings())
+    # A file of weights may come from a release that chose otherwise.
+    given = Selection(exclude=excluded, has_split=has_validation_set, reads_contents=weights is None)
+    given = given.keep_to(read_settings())
     return _infer_call(data, net, options, given, loss, implied)
 
 

@@ -5,19 +5,20 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from sparkdl.api.filesystem import resolve_filesystem
-from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.model import TrainedModel, load, parse_data_info
 from sparkdl.api.training.presets import map_layer_types_to_config_keys
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import CheckpointConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import flatten_settings
+from sparkdl.data import DataSpec
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.nn import unwrap_loss
 from sparkdl.train.checkpoint.reader import read_latest_settings
-from sparkdl.train.checkpoint.warm_start import is_weights_file
+from sparkdl.train.checkpoint.warm_start import is_weights_file, read_weights
 
 
 def restore_structure(weights: Any) -> dict[str, Any]:
@@ -49,6 +50,15 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if "net" in replacements and arguments.get("loss") is None and weights._module is None:
         arguments["loss"] = loss  # which an imported network may have implied
     return {name: arguments.get(name) for name in derived}
+
+
+def read_stored_spec(weights: str) -> DataSpec | None:
+    """Return the spec of the model in a folder, or None for a file of weights."""
+    if is_weights_file(weights):
+        return None
+    path = resolve_read_path(weights)
+    saved = read_weights(resolve_filesystem(path), path)
+    return parse_data_info(saved.data, saved.path).spec if saved.data else None
 
 
 def read_resumed_settings(plan: CheckpointPlan | CheckpointConfig | None) -> dict[str, Any]:

@@ -123,11 +123,11 @@ def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> t
     is_open = not spec.tags or (spec.spaced_tags is None and not any(" " in str(tag) for tag in spec.tags))
     if choose_task(spec, loss).collects_tags(loss) and isinstance(spec.label, str) and is_open:
         if is_spark_frame(data):
-            labels = _collect_labels_on_spark(data, spec, loss)
+            found = _collect_labels_on_spark(data, spec, loss)
         else:
-            labels = _collect_labels_locally(_read_label_column(data, spec, parse_text=loss is not None), spec, loss)
-        if labels is not None:
-            spec = _add_tags(spec, labels)
+            found = _collect_labels_locally(_read_label_column(data, spec, parse_text=loss is not None), spec, loss)
+        if found is not None:
+            spec = _add_tags(spec, found)
     loss = choose_loss(spec, loss)
     check_loss_suits_labels(spec, loss)
     return spec, loss
@@ -184,20 +184,20 @@ def _collect_labels_on_spark(df: DataFrame, spec: DataSpec, loss: Loss | None) -
 def _collect_labels_locally(batches: Iterable[pa.RecordBatch], spec: DataSpec, loss: Loss | None) -> _Labels | None:
     """Collect the labels of Arrow batches, up to more than their limit. Return None if they are no tags."""
     name = spec.label_name
-    labels = None
+    found = None
     for batch in batches:
         if batch.schema.names.count(name) != 1:
             break
         column = decode_arrow_encodings(batch[name]).drop_null()
         if not len(column):
             continue
-        if labels is None and not _may_hold_tags(column.type, spec, loss, column[:FIRST_LISTS].to_pylist):
+        if found is None and not _may_hold_tags(column.type, spec, loss, column[:FIRST_LISTS].to_pylist):
             break
-        labels = labels or _Labels(set(), is_text(column.type))
-        labels.values.update((column if labels.is_written else column.flatten()).unique().drop_null().to_pylist())
-        if len(labels.values) > (MAX_TAG_STRINGS if labels.is_written else MAX_TAGS):
+        found = found or _Labels(set(), is_text(column.type))
+        found.values.update((column if found.is_written else column.flatten()).unique().drop_null().to_pylist())
+        if len(found.values) > (MAX_TAG_STRINGS if found.is_written else MAX_TAGS):
             break
-    return labels
+    return found
 
 
 def _add_tags(spec: DataSpec, labels: _Labels) -> DataSpec:

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.selection import SPLIT_KEYS
-from sparkdl.api.autoconfig.stored import read_resumed_settings
+from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection
+from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
@@ -37,7 +37,10 @@ from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import Config, load
 from sparkdl.config.load import apply_override
 from sparkdl.data.io.image_files import LABEL
+from sparkdl.data.spec import SCALING, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.defaults.columns import may_read_contents
+from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.config import Effort
@@ -131,6 +134,22 @@ def _load_draft(args: argparse.Namespace) -> Config:
     return load(None, overrides, defaults={"data": {key: value for key, value in data.items() if value}})
 
 
+def _describe_overrides(
+    args: argparse.Namespace, table: Mapping[str, Any], draft: Config
+) -> tuple[Selection, DataSpec | None]:
+    """Return what the options and the overrides in `table` have chosen, and the spec of the model to fine-tune."""
+    keys = table.get("data", {})
+    model = table.get("model", {})
+    given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
+    given = given._replace(network=str(model.get("name", "")).lower() or None)
+    if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
+        given = given._replace(features=keys["features"])
+    if not model.get("weights"):
+        return given, None
+    stored = read_stored_spec(str(model["weights"]))
+    return given._replace(reads_contents=stored is not None and may_read_contents(stored)), stored
+
+
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     table: dict[str, Any] = {}
@@ -145,10 +164,11 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
         chosen = {f"data.{key}": value for key, value in implied.items() if key == "train" or key not in keys}
         args.set = [*args.set, *_format_overrides(chosen)]
         draft = _load_draft(args)
-    given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
-    given = given._replace(network=str(table.get("model", {}).get("name", "")).lower() or None)
+    given, stored = _describe_overrides(args, table, draft)
     inferred, hints = infer_config(open_training_data(spark, draft.data), draft.data, given, COMMAND_LINE)
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
+    for key in SCALING if stored is not None else ():  # the model keeps its own
+        defaults["data"].pop(key, None)
     if "task" in keys:
         defaults.pop("loss", None)  # the task selects its own
     config = load(None, args.set, args.allow_code, defaults=defaults)

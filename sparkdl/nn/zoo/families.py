@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-LIST_NETWORKS = ("list_gru", "list_lstm", "list_transformer")
-TABLE_NETWORKS = ("mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer", *LIST_NETWORKS)
+TABLE_NETWORKS = (
+    *("mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
+    *("list_gru", "list_lstm", "list_transformer"),
+)
 SEQUENCE_NETWORKS = ("lstm_classifier", "transformer_classifier")
 SMALL_IMAGE_NETWORKS = ("cnn", "fast_cnn", "lenet5", "resnet20", "resnet32", "resnet44", "resnet56", "resnet110")
 PIXEL_NETWORKS = ("unet",)  # with outputs for each pixel

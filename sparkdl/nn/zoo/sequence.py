@@ -9,7 +9,6 @@ from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_BLOCKS, check_limit
-from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding
@@ -18,7 +17,7 @@ from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.nn.layers.pooling import GlobalAvgPool
 from sparkdl.nn.layers.recurrent import LSTM
-from sparkdl.nn.layers.tokens import ListTokens, MarkSteps
+from sparkdl.nn.layers.tokens import MarkSteps
 from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.zoo.blocks import build_sequential, optional_dropout
 
@@ -94,14 +93,10 @@ def transformer_classifier(
 
 
 def trim_padding(net: Layer) -> Layer:
-    """Let a sequence or list network of the zoo skip the padding that it masks. Return any other layer unchanged."""
-    if isinstance(net, Graph):
-        return replace(net, nodes=[replace(node, layer=node.layer and trim_padding(node.layer)) for node in net.nodes])
+    """Let a sequence network of the zoo skip the padding that it masks. Return any other layer unchanged."""
     if not isinstance(net, Sequential) or all(getattr(layer, "mask_value", None) is None for layer in net.layers):
         return net
-    first, second, *rest = net.layers
-    if isinstance(second, ListTokens):
-        return Sequential([first, second, Sequential(rest, trim="both")])
+    first = net.layers[0]
     is_leading = isinstance(first, MarkSteps) or (isinstance(first, Embedding) and first.leading_only)
     return replace(net, trim="start" if is_leading else "both")
 

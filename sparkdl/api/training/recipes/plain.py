@@ -28,7 +28,7 @@ from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss, Reshape, Sequential
-from sparkdl.nn.zoo.families import LIST_NETWORKS, PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.nn.zoo.sequence import trim_padding
 from sparkdl.train import INTERRUPTED, Metric, Training
 
@@ -95,11 +95,11 @@ class PlainRecipe(Recipe):
             return lambda shape, _: self.net(shape, target[2])
         if self.name in PIXEL_NETWORKS and len(target) == 2 and not info.classes:
             return lambda shape, _: Sequential([self.net(shape, 1), Reshape(shape[:2])])
-        if self.name in (*SEQUENCE_NETWORKS, *LIST_NETWORKS) and networks.NETWORKS.select(info.spec).skips_padding:
+        if self.name in SEQUENCE_NETWORKS and networks.NETWORKS.select(info.spec).skips_padding:
             config = getattr(self.net, "__self__", ModelConfig(self.name))
             # A file of weights does not say whether its network was masked.
             has_bare_weights = origin.is_warm_start and origin.data is None
-            if info.spec.pad and self.name in SEQUENCE_NETWORKS and not has_bare_weights:
+            if info.spec.pad and not has_bare_weights:
                 config = replace(config, args={"padding": "leading", **config.args})
             return lambda shape, outputs: trim_padding(config.build_network(shape, outputs))
         return self.net

@@ -10,8 +10,10 @@ from sparkdl.api.autoconfig.features import SKIPPING_RULES
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig, from_dict
+from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.versions import tomllib
+from tests.support.layouts import write_files, write_table
 
 COUNT = 60
 RNG = np.random.default_rng(0)
@@ -92,6 +94,11 @@ def test_an_array_beside_its_key_is_the_feature(keys):
     assert config.skipped == dict.fromkeys(keys, "it is the key of 'x'")
 
 
+def test_a_distinct_key_beside_flat_lists_is_left_out():
+    assert list(infer({"rec": IDS, "a": WAVES, "b": TOKENS}).features) == ["a", "b"]
+    assert list(infer({"age": [i // 2 for i in IDS], "a": WAVES}).features) == ["age", "a"]
+
+
 def test_a_table_keeps_its_columns_unless_the_network_reads_sequences():
     columns = {"id": IDS, "price": PRICES, "steps": RECORDINGS, "note": SENTENCES}
     assert list(infer(columns).features) == ["id", "price", "note"]
@@ -107,13 +114,15 @@ def test_a_table_keeps_its_columns_unless_the_network_reads_sequences():
         ([sorted(RNG.integers(0, 900, 3 * n)) for n in LENGTHS], {"kind": "categories", "length": 33}),
         (pad(TOKENS), {"kind": "categories", "length": 48, "padding": 0}),
         (pad(TOKENS, -100, at_start=True), {"kind": "categories", "length": 48, "padding": -100}),
+        ([RNG.integers(-(2**31), 2**31, n).tolist() for n in LENGTHS], {"kind": "categories", "length": 11}),
+        (pad([RNG.poisson(20 * (n - 4), n).tolist() for n in LENGTHS]), {"kind": "array", "shape": (48,)}),
         (WAVES, {"kind": "sequence", "length": 44}),
         (pad(WAVES), {"kind": "array", "shape": (48,)}),
         (DIGITS, {"kind": "array", "shape": (256,)}),
         ([[0.5] * (40 * n) for n in LENGTHS], {"kind": "sequence", "length": 440}),
         ([[0.5] * n for n in (*LENGTHS[1:], 3000)], {"kind": "sequence", "length": 200}),
     ],
-    ids=["tokens", "sorted", "padded", "left", "signal", "padded signal", "pixels", "long", "one long row"],
+    ids=["tokens", "sorted", "padded", "left", "hashed", "sales", "signal", "stopped", "pixels", "long", "outlier"],
 )
 def test_the_content_of_lists_decides_their_kind(lists, kind):
     assert infer({"x": lists}).features == {"x": kind}
@@ -147,3 +156,22 @@ def test_only_rarely_lit_pixels_share_one_scale(door):
 def test_what_cannot_be_learned_is_refused_in_the_users_terms(columns, network, message):
     with pytest.raises((ConfigError, DataError), match=message):
         infer(columns, network=network)
+
+
+def test_a_named_mlp_standardizes_a_narrow_matrix():
+    options = infer({"x": VECTORS}, choice.FIT_ON_MATRIX, network="mlp").options
+    assert options == {"standardize": True, "valid_fraction": 0.15}
+
+
+def test_only_an_id_names_numbered_images(tmp_path):
+    write_files(tmp_path, " ".join(f"images/{i}.png" for i in IDS))
+    shuffled = RNG.permutation(IDS)
+    path = write_table(tmp_path / "a.csv", index=IDS, age=IDS, id=shuffled, angle=shuffled[::-1])
+    data = DataConfig(DataSpec([""], "angle"), path)
+    config, _ = infer_config(open_file_dataset(path), data, Selection(network="cnn"), choice.FIT_ON_PATH)
+    assert (list(config.features), config.regression) == (["id"], True)
+
+
+def test_times_beyond_the_range_of_python_are_profiled():
+    times = pa.array([253_402_300_799] * COUNT, pa.timestamp("s", "Asia/Tokyo"))
+    assert list(infer({"until": times, "n": IDS}).features) == ["until", "n"]

@@ -11,6 +11,7 @@ from sparkdl.errors import DataError
 from sparkdl.ml import NeuralNetworkClassifier
 from tests.support.commands import require_success, run_command
 from tests.support.pictures import encode
+from tests.support.spark_processes import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
@@ -104,6 +105,17 @@ def test_one_very_long_row_gets_a_warning_or_is_refused(caplog):
     assert "a list of 300 steps, while most have up to 5" in caplog.text
     with pytest.raises(DataError, match="a list of 100,001 steps"):
         fit(pd.DataFrame({"x": [*lists, [0.5] * 100_001], "y": Y[:40]}), LSTM, label="y")
+
+
+@pytest.mark.parametrize("version", [8, 9])
+def test_the_command_fine_tunes_a_model_of_pixels_with_its_scaling(version, tmp_path):
+    options = ("--data", ROOT / "data/digits/test.parquet", "--label", "label", "--set", "training.epochs=1")
+    options += ("--set", "training.backend=threads")
+    require_success("train", *options, "--set", f"data.defaults_version={version}", "--output", tmp_path / "a")
+    require_success("train", *options, "--set", f"model.weights={tmp_path}/a", "--output", tmp_path / "b")
+    first, second = (sparkdl.load(tmp_path / name).data for name in "ab")
+    assert first.spec.standardize == (version == 8)
+    np.testing.assert_array_equal(second.preprocess.std, first.preprocess.std)
 
 
 def test_grouped_recordings_train_on_spark(spark):

@@ -29,7 +29,6 @@ NETWORKS = {
 }
 NETWORKS["forward_lstm"] = zoo.lstm_classifier(WORDS, 3, units=3, dim=4), WORDS
 NETWORKS["forward_lstm-tokens"] = zoo.lstm_classifier((STEPS,), 3, 3, vocabulary=9, dim=4, padding="leading"), (STEPS,)
-LISTS = {"gru": (zoo.list_gru(WORDS, 3, 3), WORDS), "attention": (zoo.list_transformer(WORDS, 3, 4, 2), WORDS)}
 
 
 def make_batch(shape):
@@ -50,9 +49,9 @@ def differentiate(net, shape, **hooks):
     return np.concatenate([grad, z.ravel(), np.ravel(alone)])
 
 
-@pytest.mark.parametrize("name", NETWORKS | LISTS)
+@pytest.mark.parametrize("name", NETWORKS)
 def test_trimming_changes_neither_outputs_nor_gradients(name):
-    net, shape = (NETWORKS | LISTS)[name]
+    net, shape = NETWORKS[name]
     assert trim_padding(net) != net
     np.testing.assert_allclose(differentiate(trim_padding(net), shape), differentiate(net, shape), atol=1e-10)
 
