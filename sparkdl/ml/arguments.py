@@ -238,7 +238,7 @@ def _infer_network(df: DataFrame, spec: DataSpec, initial_model: Any) -> tuple[D
     given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)
     inferred = infer_network(df, DataConfig(spec), given)
     if model is None and inferred.options:
-        spec = replace(spec, **inferred.options | {"columns": {**inferred.options.get("columns", {}), **spec.columns}})
+        spec = replace(spec, **inferred.options)
     is_table = inferred.network == DEFAULT and "columns" not in inferred.options
     return expand_vector_features_in_spec(df, spec) if is_table else spec, inferred.network
 

@@ -153,7 +153,7 @@ def _form_key(parts: pa.Table) -> bool:
     columns = [decode_arrow_encodings(column.combine_chunks()).dictionary_encode() for column in parts.columns]
     combinations = math.prod(len(column.dictionary) + bool(column.null_count) for column in columns)
     is_unique = len({*zip(*(column.indices.to_pylist() for column in columns), strict=True)}) == parts.num_rows
-    return is_unique and parts.num_rows**2 > 2 * MIN_COLLISIONS * combinations
+    return bool(is_unique and parts.num_rows**2 > 2 * MIN_COLLISIONS * combinations)
 
 
 def _measure_first_value(values: pa.Array) -> Shape:

@@ -53,7 +53,8 @@ def run(args: argparse.Namespace) -> int:
     spec = DataSpec(("",), keys.pop("label"), task=args.task)
     data = DataConfig(spec, format=args.format, options=args.option, **keys)
     inferred = infer_config(args, spark, data)
-    data = replace(data, **{key: _make_path_relative_to(path, target.parent) for key, path in keys.items()})
+    paths: dict[str, Any] = {key: _make_path_relative_to(path, target.parent) for key, path in keys.items()}
+    data = replace(data, **paths)
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_text(replace(inferred, data=data).to_toml(), "utf-8")
     print(f"configuration: {target}\nnext: sparkdl train {shlex.quote(str(target))}")
