@@ -23,7 +23,7 @@ def mounted(spark, tmp_path):
     spark.conf.unset(key)
 
 
-@pytest.mark.parametrize("name", ["vehicles", "imdb", "camvid"])
+@pytest.mark.parametrize("name", ["vehicles", "imdb", "markdown", "camvid"])
 def test_layouts_at_a_url(spark, tmp_path, mounted, name):
     folder = tmp_path / "a b%20c"
     local = describe_folder(write_files(folder, LAYOUTS[name][0]))
@@ -52,6 +52,9 @@ def test_tables_and_audio_at_a_url(spark, tmp_path, mounted):
     write_files(tmp_path, "report/plots/#.png")
     write_table(tmp_path / "report/a.csv", x=[1])
     assert read_files(spark, f"{mounted}/report").columns == ["x"]
+    write_files(tmp_path, "run/plots/{loss,roc}/#.png")
+    write_table(tmp_path / "run/data.csv", x=[1], y=[0])
+    assert read_files(spark, f"{mounted}/run", spec=DataSpec("x", "y")).columns == ["x", "y"]
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -33,7 +32,7 @@ from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResul
 from sparkdl.data.io.unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
-from sparkdl.data.layouts.examples import Examples, is_litter, list_examples
+from sparkdl.data.layouts.examples import Examples, list_examples, list_telling_columns
 from sparkdl.data.layouts.matching import Listing
 from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.ml_attributes import METADATA_KEY, add_footer_metadata, compare_ml_attributes
@@ -56,7 +55,6 @@ from sparkdl.limits import explain_memory_error
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
 from sparkdl.storage.location import EMPTY_MARKER, Location, find_nested_table
-from sparkdl.storage.markers import is_hidden
 
 log = get_reader_logger(__name__)
 
@@ -215,7 +213,8 @@ def open_file_dataset(
         return _open_table_dataset(table, columns)
     sheet, options = reader_options.split_sheet_option(source.options)
     files = [replace(file, sheet=sheet) for file in list_data_files(os.fspath(source), source.format)]
-    listing = None if source.format else _make_listing(os.fspath(source), files)
+    requested = list_telling_columns(spec, info, [*expected_columns, *(columns or ())])
+    listing = None if source.format else _make_listing(os.fspath(source), files, requested)
     choices = like.choices if isinstance(like, FileDataset) else like
     # Options that describe a table, also those of the training files, settle what text files are.
     inherited = choices.options if choices else getattr(info, "csv", {})
@@ -270,6 +269,7 @@ def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None
     return replace(
         dataset,
         schema=resolve(first.slice(0, 0)).schema,
+        _files=[replace(dataset._files[0], partitions={})],  # stands for all, since `_read` gives every row
         _read=lambda *_: map(resolve, dataset.batches()),
         spark_types={name: kind for name, kind in dataset.spark_types.items() if name not in located},
     )
@@ -315,17 +315,17 @@ def lists_image_folder(files: Sequence[DataFile]) -> bool:
     return _detect_contents(files) == contents.IMAGES
 
 
-def list_local_folder(path: str) -> Listing | None:
+def list_local_folder(path: str, columns: Collection[str] = ()) -> Listing | None:
     """List a folder without Spark. Return None if it holds tables, or has a problem that reading it will report."""
     try:
-        return _make_listing(path, list_data_files(path, None))
+        return _make_listing(path, list_data_files(path, None), columns)
     except DataError:
         return None
 
 
-def _make_listing(path: str, files: Sequence[DataFile]) -> Listing | None:
+def _make_listing(path: str, files: Sequence[DataFile], columns: Collection[str]) -> Listing | None:
     """Return the listing of the files at a path, unless they are tables. One image counts as a folder."""
-    if (found := _detect_contents(files)) is None:
+    if (found := _detect_contents(files, columns)) is None:
         return None
     root = path.rstrip("/") if is_remote(path) else os.path.abspath(to_local_path(path))
     if not files[0].relative_path:
@@ -343,14 +343,14 @@ def sample_table(path: str) -> dict[str, list[str]]:
     return {name: list(map(str, values)) for name, values in first.to_pydict().items()}
 
 
-def _detect_contents(files: Sequence[DataFile]) -> str | None:
+def _detect_contents(files: Sequence[DataFile], columns: Collection[str] = ()) -> str | None:
     def read_head(path: str) -> bytes:
         file = by_path[path]
         with _convert_io_errors_to_data_error(file.name), file.filesystem.open_input_file(file.path) as stream:
             return bytes(stream.read(contents.HEAD_BYTES))
 
     by_path = {file.relative_path or file.path: file for file in files}
-    return contents.detect_contents(list(by_path), read_head)
+    return contents.detect_contents(list(by_path), read_head, columns)
 
 
 def find_format_that_spark_lacks(files: Sequence[DataFile]) -> str | None:
@@ -613,13 +613,12 @@ def list_data_files(path: str, declared_format: str | None) -> list[DataFile]:
     listed = [
         DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]), None, "/".join(parts))
         for parts, full_path in relative
-        if not re.fullmatch(reader_options.NEVER_DATA, parts[-1])
     ]
-    files = [file for file in listed if not any(map(is_hidden, file.relative_path.split("/")))]
+    files = [file for file in listed if contents.may_be_table(file.relative_path)]
     if len(files) < len(listed):
         # Classes have names such as _background, and cameras write _DSC0001.JPG.
         shown = {file.path for file in files}
-        others = [file for file in listed if file.path not in shown and not is_litter(file.relative_path)]
+        others = [file for file in listed if file.path not in shown and not contents.is_litter(file.relative_path)]
         has_images = not files or any(IMAGE_NAME.fullmatch(file.path) for file in files)
         if others and (kind := contents.IMAGES if has_images else _detect_contents(files)):
             files += [file for file in others if contents.FILE_NAMES[kind].fullmatch(file.relative_path)]

@@ -6,10 +6,10 @@ import csv
 import posixpath
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from sparkdl.data.io.decoding import detect_utf16_or_utf32
-from sparkdl.data.io.options import OPTION_HELP
+from sparkdl.data.io.options import NEVER_DATA, OPTION_HELP
 from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.errors import DataError
 from sparkdl.storage.location import Location
@@ -25,8 +25,9 @@ FILE_NAMES = {
     "array files": re.compile(r"(?is).*\.(np[yz]|mat|h5|hdf5|pt|pkl|tfrec(ords?)?)"),
     "formatted documents": re.compile(r"(?is).*\.(pdf|docx?|rtf|html?|xml)"),
     # The files of Hadoop's writers and of partitions are always tables.
-    TEXTS: re.compile(r"(?is)(?!.*=.*/)(.*/)?(?!part-)([^/.]+|[^/]+\.(txt|eml))"),
+    TEXTS: re.compile(r"(?is)(?!.*=.*/)(.*/)?(?!part-)([^/.]+|[^/]+\.(txt|eml|md))"),
 }
+OWN_COLUMNS = {IMAGES: {"image", "label", "mask", "path"}, TEXTS: {"text", "label", "path"}}
 ASSUMED_ENCODING = (
     "%d file(s) are not UTF-8 and were read as Windows-1252, such as %s. If that is wrong, set the option encoding"
 )
@@ -37,10 +38,12 @@ SAMPLE_FILES = 7
 MAX_ACCENTED_SHARE = 0.2  # of the bytes of a text in Windows-1252
 
 
-def detect_contents(paths: Sequence[str], read_head: Callable[[str], bytes]) -> str | None:
+def detect_contents(
+    paths: Sequence[str], read_head: Callable[[str], bytes], columns: Collection[str] = ()
+) -> str | None:
     """Return the key of FILE_NAMES for the files in a folder, or None if they are tables.
 
-    Only files that are named like text are opened, and only a few of them.
+    Only files that are named like text are opened, and only a few of them. The requested `columns` help with those.
     """
     if all(path.endswith((".parquet", ".csv", ".json", ".jsonl", ".orc", ".avro", ".gz")) for path in paths):
         return "medical scans" if paths and paths[0].endswith(".nii.gz") else None
@@ -52,7 +55,7 @@ def detect_contents(paths: Sequence[str], read_head: Callable[[str], bytes]) -> 
             continue
         if contents == TEXTS:
             sample = found[len(found) // (2 * SAMPLE_FILES) :: 1 + len(found) // SAMPLE_FILES]
-            is_prose = 2 * len(found) > len(paths) and not _are_tables(list(map(read_head, sample)))
+            is_prose = 2 * len(found) > len(paths) and not _are_tables(list(map(read_head, sample)), columns)
             return contents if is_prose else None
         # Each file may have annotations under its own name.
         stems = set(map(get_stem, found))
@@ -79,6 +82,21 @@ def is_table_folder(location: Location) -> bool:
         return True
 
 
+def may_be_table(path: str) -> bool:
+    """Return whether the readers of tables see a relative path."""
+    parts = path.split("/")
+    return not any(map(is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
+
+
+def is_litter(path: str) -> bool:
+    """Return whether a relative path belongs to a system or a tool. Examples may start with _ or be Markdown."""
+    *folders, name = path.split("/")
+    if any(each in ("__MACOSX", "__pycache__", "_temporary") or is_hidden(each.lstrip("_")) for each in folders):
+        return True
+    name = name.removesuffix(".md") if folders else name
+    return name.startswith(".") or re.fullmatch(rf"_SUCCESS|{NEVER_DATA}", name) is not None
+
+
 def get_stem(path: str) -> str:
     """Return a file's name without its folder and extension."""
     return posixpath.splitext(path.rpartition("/")[2])[0]
@@ -103,20 +121,26 @@ def decode_document(data: bytes, name: str, encoding: str | None) -> tuple[str, 
     return data.decode("cp1252", "replace"), True
 
 
-def _are_tables(heads: Sequence[bytes]) -> bool:
-    """Return whether files share a header, or at least half of them are binary, JSON or delimited."""
+def _are_tables(heads: Sequence[bytes], columns: Collection[str]) -> bool:
+    """Return whether files are tables, by the `columns`, a shared header, or the form of at least half of them."""
     texts = [head.decode(detect_utf16_or_utf32(head) or "utf-8-sig", "ignore") for head in heads]
+    encoded = [text for text in texts if re.search(r'^\s*(\[\s*)?\{\s*"|^PAR1|[\x00-\x07]', text)]
+    if 2 * len(encoded) >= len(heads) or not OWN_COLUMNS[TEXTS].issuperset(columns):
+        return True
+    if columns and not any(name in text.lower() for name in columns for text in texts):
+        return False
     lines = [[line for line in text.splitlines() if line.strip()] for text in texts]
     firsts = {"".join(each[:1]) for each in lines}
     has_rows = any(len(each) > 1 for each in lines) or len(heads[0]) == HEAD_BYTES
-    if len(firsts) == 1 and has_rows and not re.search(r": |[.!?]$", min(firsts)):
+    if len(firsts) == 1 and has_rows and not re.search(r": |[.!?]$|^[^,]*,$", min(firsts)):
         return True
     return 2 * sum(map(_is_table, lines)) >= len(heads)
 
 
 def _is_table(lines: Sequence[str]) -> bool:
-    if re.search(r'^\s*(\[\s*)?\{\s*"|^PAR1|[\x00-\x07]', "".join(lines)):
+    if len(lines) > 1 and all(re.fullmatch(r"[-+\d.,eE\s]+", line) for line in lines[1:]):
         return True
+    lines = [re.sub(", |,$", " ", line) for line in lines]  # the commas of prose
     for separator in ",;\t|":
         widths = Counter(map(len, csv.reader(lines, delimiter=separator)))
         if any(width > 1 and count > max(1, 0.6 * widths.total()) for width, count in widths.items()):

@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import posixpath
-import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io.image_files import list_image_columns
-from sparkdl.data.io.options import NEVER_DATA
+from sparkdl.data.io.image_files import list_file_columns, list_image_columns
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import matching
-from sparkdl.data.layouts.contents import IMAGES, TEXTS
+from sparkdl.data.layouts.contents import IMAGES, OWN_COLUMNS, TEXTS, is_litter
 from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match
-from sparkdl.data.layouts.words import names_masks, remove_roles
+from sparkdl.data.layouts.words import find_only_sibling, names_masks, remove_roles
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.storage.files import Files
 from sparkdl.storage.location import Location
-from sparkdl.storage.markers import is_hidden
 
 log = get_reader_logger(__name__)
 
@@ -58,17 +55,15 @@ def list_examples(
     Raises:
         DataError: If the files cannot be read, or labels are asked for and the folder has none or has splits.
     """
-    known = spec if info is None else info.spec
     labels = [*expected, *(spec.label_columns if spec else ())]
-    wants_masks = MASK in labels or (known is not None and known.has_masks)
+    wanted = _choose_label(spec, info, expected)
     try:
-        match = matching.choose_layout(listing, reads_tables=bool(labels))
+        match = matching.choose_layout(listing, wanted, reads_tables=bool(labels))
     except DataError:
         if labels or listing.contents not in FEATURES:
             raise
         match = None
-    lacks_masks = wants_masks and (match is None or match.label == LABEL)
-    if (lacks_masks or (match is None and known is None)) and (nearby := find_masks_nearby(listing, storage)):
+    if match is None and wanted != LABEL and (nearby := find_masks_nearby(listing, storage)):
         listing, match = nearby
     if labels:
         if match is None:
@@ -93,6 +88,8 @@ def list_examples(
             len(merged),
             " and ".join(merged[:2]),
         )
+    if labels and match and (mask := matching.find_mask_among_classes(match)):
+        log.warning('the folders of %s are read as classes. If %s is a mask, name the label "mask"', listing, mask)
     feature, label = _name_columns(listing.contents, has_masks, spec, info)
     return Examples(listing.root, rows, feature, label if found else None, has_masks)
 
@@ -106,8 +103,10 @@ def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing,
         root, name = posixpath.split(root)
         masks: list[str] = []
         with suppress(OSError, SparkdlError):  # the parent may be closed to the user
-            for sibling in storage.listdir(root):
-                if sibling != name and names_masks(sibling) and remove_roles(sibling) in ("", remove_roles(name)):
+            names = [each for each in storage.listdir(root) if each != name and not is_litter(each)]
+            others = [name, *(each for each in names if "." not in each and not names_masks(each))]
+            for sibling in filter(names_masks, names):
+                if remove_roles(sibling) == remove_roles(name) or find_only_sibling(sibling, others) == name:
                     masks += [f"{sibling}/{path}" for path in list_files(storage, f"{root}/{sibling}")]
         own = [f"{listing.root[len(root) :].lstrip('/')}/{path}" for path in listing.paths]
         if masks and (match := matching.ImagesBesideMasks().match(replace(listing, root=root, paths=own + masks))):
@@ -126,18 +125,35 @@ def list_files(storage: Files, folder: str) -> list[str]:
     return [path for path in paths if not is_litter(path)]
 
 
-def can_train(listing: Listing) -> bool:
-    """Return whether the files themselves have a layout with labels."""
-    match = matching.choose_layout(listing) if listing.contents in FEATURES else None
+def can_train(listing: Listing, spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> bool:
+    """Return whether the files themselves have a layout with labels, which can give the requested columns."""
+    if listing.contents not in FEATURES:
+        return False
+    if not list_file_columns(spec, info) and not _list_columns(spec, info, expected) <= OWN_COLUMNS[listing.contents]:
+        return matching.TableBesideImages().match(listing) is not None
+    match = matching.choose_layout(listing, _choose_label(spec, info, expected))
     return match is not None and match.strength >= 0
 
 
-def is_litter(path: str) -> bool:
-    """Return whether a relative path belongs to a system or a tool. Other names may start with an underscore."""
-    *folders, name = path.split("/")
-    if any(each in ("__MACOSX", "__pycache__", "_temporary") or is_hidden(each.lstrip("_")) for each in folders):
-        return True
-    return name.startswith(".") or re.fullmatch(rf"_SUCCESS|{NEVER_DATA}", name) is not None
+def list_telling_columns(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> set[str]:
+    """Return the requested columns that tell documents from tables. A model with one feature renames the text."""
+    columns = _list_columns(spec, info, expected)
+    may_rename = info is not None and len(info.spec.features) == 1
+    return set() if may_rename and not columns <= OWN_COLUMNS[TEXTS] else columns
+
+
+def _list_columns(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> set[str]:
+    known = spec if info is None else info.spec
+    return {*expected, *known.features, *known.label_columns} if known else set(expected)
+
+
+def _choose_label(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> str | None:
+    """Return MASK or LABEL if the request decides between masks and classes. A spec may not have its task yet."""
+    if info is not None:
+        return MASK if info.spec.has_masks else LABEL
+    if MASK in _list_columns(spec, None, expected) or (spec is not None and spec.has_masks):
+        return MASK
+    return LABEL if spec is not None or LABEL in expected else None
 
 
 def report_skipped(listing: Listing, match: Match | None, paths: Iterable[str]) -> None:

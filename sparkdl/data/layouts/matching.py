@@ -13,13 +13,23 @@ from typing import NamedTuple
 from sparkdl.credentials import redact
 from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, TEXTS, get_stem
 from sparkdl.data.layouts.named_files import TABLE_NAME, find_named_files
-from sparkdl.data.layouts.words import SPLITS, find_split, names_images, names_masks, names_wearing, remove_roles
+from sparkdl.data.layouts.words import (
+    SPLITS,
+    find_only_sibling,
+    find_split,
+    names_images,
+    names_masks,
+    names_wearing,
+    remove_roles,
+)
 from sparkdl.errors import DataError
 
 LABEL = "label"
 MASK = "mask"
 USED_SPLITS = ("train", "valid", "test")
-NOT_A_CLASS = re.compile(r"(?i)((jpeg|train|val|test)[a-z]*[-_ ]?)?(images?|imgs?)[-_ ]?\d*|.*images.part.?\d+")
+NOT_A_CLASS = re.compile(
+    r"(?i)(?!image$)((jpeg|train|val|test)[a-z]*[-_ ]?)?(images?|imgs?)[-_ ]?\d*|.*images.part.?\d+"
+)
 NO_CLASS = "unsup"  # the unlabeled documents of aclImdb
 MAX_TABLES = 16
 ADVICE = (
@@ -79,7 +89,8 @@ class ClassFolders:
         labels = self._label(listing.examples, "")
         folders = {_cut_after(path, name) for path, name in labels.items()}
         splits = {}
-        if self._are_splits(set(labels.values())):
+        is_nested = any(posixpath.dirname(path) not in folders for path in labels)
+        if self._are_splits(set(labels.values()), is_nested):
             by_folder = {each: self._label(listing.examples, f"{each}/") for each in sorted(folders)}
             trained = {
                 name for each in folders if _find_own_split(each) == "train" for name in by_folder[each].values()
@@ -101,12 +112,13 @@ class ClassFolders:
             return self._label(paths, f"{prefix}{min(names.values())}/")
         return {path: name.removeprefix(f"{LABEL}=") for path, name in names.items()}
 
-    def _are_splits(self, names: Collection[str]) -> bool:
+    def _are_splits(self, names: Collection[str], is_nested: bool) -> bool:
         """Tell splits from classes such as "train", "bullet_train" and "test_tube"."""
         splits = list(filter(None, map(find_split, names)))
         exact = {SPLITS[name.lower()] for name in names if name.lower() in SPLITS}
         if len(set(splits)) > 1:
-            return len(exact) > 1 or 2 * len(splits) > len(names)
+            surplus = 2 * len(splits) - len(names)
+            return surplus > 0 or (len(exact) > 1 and (is_nested or surplus == 0))
         return len(splits) == len(names) > 1 and bool(exact)
 
 
@@ -126,7 +138,14 @@ class ImagesBesideMasks:
         names = {posixpath.dirname(path) for path in labels}
         found = {_cut_after_split(name, wrapper): find_split(name[len(wrapper) :]) for name in sorted(names)}
         splits = _choose_splits(listing, found) if len(set(found.values()) - {None}) > 1 else {}
-        return Match("images beside masks", 2, MASK, labels, splits)
+        return Match("images beside masks", self._weigh(folders, labels), MASK, labels, splits)
+
+    def _weigh(self, folders: Mapping[str, list[str]], labels: Mapping[str, str]) -> int:
+        """Yield to class folders if the paired folders may be classes, and lack most of the images outside splits."""
+        paired = {name for name, paths in folders.items() if not labels.keys().isdisjoint(paths)}
+        others = [name for name in folders.keys() - paired if not (names_masks(name) or find_split(name))]
+        has_most = sum(len(folders[name]) for name in paired) > sum(len(folders[name]) for name in others)
+        return 2 if has_most or any(map(NOT_A_CLASS.search, paired)) else 0
 
     def _pair_folders(self, listing: Listing, folders: Mapping[str, list[str]]) -> dict[str, str]:
         masks = list(filter(names_masks, folders))
@@ -151,13 +170,13 @@ class ImagesBesideMasks:
         return labels
 
     def _find_only_siblings(self, others: Collection[str], masks: Sequence[str]) -> Iterator[tuple[str, str]]:
-        """Yield each folder that is plainly named for masks with its one sibling, which may have any name."""
-        for mask in masks:
-            parent, name = posixpath.split(mask)
-            if not remove_roles(name):
-                siblings = [other for other in others if other and posixpath.dirname(other) == parent]
-                if len(siblings) == 1 and not names_wearing(siblings[0]):
-                    yield siblings[0], mask
+        """Yield each folder of masks with its one sibling, which may have any name."""
+        children = defaultdict(list)
+        for parent, name in map(posixpath.split, filter(None, others)):
+            children[parent].append(name)
+        for parent, name in map(posixpath.split, masks):
+            if names_masks(name) and (sibling := find_only_sibling(name, children[parent])):
+                yield posixpath.join(parent, sibling), posixpath.join(parent, name)
 
     def _pair_within_folders(self, folders: Mapping[str, list[str]]) -> dict[str, str]:
         labels: dict[str, str] = {}
@@ -213,15 +232,19 @@ class TableBesideImages:
         return int(bool(re.search("(?i)train|label", table)))
 
 
-def choose_layout(listing: Listing, *, reads_tables: bool = True) -> Match | None:
-    """Return the strongest match, if there is one.
+def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: bool = True) -> Match | None:
+    """Return the strongest match, if there is one. The `label` LABEL rules out masks, and MASK rules out classes.
 
     Raises:
-        DataError: If the files can be read in several ways.
+        DataError: If the files can be read in several ways, or seem to have masks that cannot be paired.
     """
     if listing.contents not in (IMAGES, TEXTS):
         raise explain_refusal(listing)
-    layouts: list[ImagesBesideMasks | ClassFolders | TableBesideImages] = [ImagesBesideMasks(), ClassFolders()]
+    layouts: list[ImagesBesideMasks | ClassFolders | TableBesideImages] = []
+    if label != LABEL:
+        layouts.append(ImagesBesideMasks())
+    if label != MASK:
+        layouts.append(ClassFolders())
     if reads_tables:
         layouts.append(TableBesideImages())
     matches = sorted(filter(None, (layout.match(listing) for layout in layouts)), key=lambda match: -match.strength)
@@ -230,7 +253,28 @@ def choose_layout(listing: Listing, *, reads_tables: bool = True) -> Match | Non
             f"{listing} must have one layout; got {matches[0].description} and {matches[1].description}. Pass "
             f"{listing}/{matches[1].splits['train']} for the labels in that table, or else move it away."
         )
+    if matches and label is None and (mask := find_mask_among_classes(matches[0])):
+        raise DataError(
+            f"The masks in {listing}, such as {mask}, must lie in one folder beside the images and have the same "
+            f"names; found {summarize_files(listing.paths)}. Rename them, or pass a table with the paths of each image "
+            'and its one mask. If the folders are classes, pass label="label" or --label label.'
+        )
     return matches[0] if matches else None
+
+
+def find_mask_among_classes(match: Match) -> str | None:
+    """Return a lossless image in a folder that is named for masks, if at most one class is without such files."""
+    classes = set(match.labels.values())
+    if match.label != LABEL or len(classes) < 2 or any(map(names_wearing, classes)):
+        return None
+    masks = {}
+    for folder, path in {posixpath.dirname(path): path for path in match.labels}.items():
+        name = match.labels[path]
+        below = f"/{folder}/".partition(f"/{name}/")[2]
+        if FILE_NAMES[IMAGES].fullmatch(path) and not _is_jpeg(path) and names_masks(f"{name}/{below}"):
+            masks[name] = path
+    others = [name for name in classes - masks.keys() if not find_split(name)]
+    return min(masks.values(), default=None) if len(others) < 2 else None
 
 
 def explain_refusal(listing: Listing) -> DataError:

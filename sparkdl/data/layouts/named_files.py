@@ -6,9 +6,9 @@ import os
 import posixpath
 import re
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -77,17 +77,20 @@ def find_named_files(table_path: str, names: Sequence[str]) -> NamedFiles | None
     distinct_share = 0.5 if any(map(IMAGE_NAME.fullmatch, names)) else 0.9
     if len(set(names)) <= distinct_share * len(names):
         return None
-    found = locate_files(table_path, names, is_cached=True)
+    found = _search(table_path, names, False)
     if found and found.paths is None:
         is_file = [IMAGE_NAME.fullmatch(name) and os.path.isfile(os.path.join(found.folder, name)) for name in names]
         return found if 2 * sum(map(bool, is_file)) > len(names) else None
     return found
 
 
-def locate_files(
-    table_path: str, names: Sequence[str], *, are_masks: bool = False, is_cached: bool = False
-) -> NamedFiles | None:
+def locate_files(table_path: str, names: Sequence[str], *, are_masks: bool = False) -> NamedFiles | None:
     """Find the files of a column that is known to name images or masks, from a sample of its values."""
+    _index_groups.cache_clear()  # files may have been added, and these paths are the ones that are read
+    return _search(table_path, names, are_masks)
+
+
+def _search(table_path: str, names: Sequence[str], are_masks: bool) -> NamedFiles | None:
     names = [name for name in names if name and not re.match(r"/|[\w+.-]+:/", name)]
     if not may_have_files(table_path):
         return None
@@ -100,8 +103,13 @@ def locate_files(
     stem = get_stem(table_path)
     version = 0 if is_remote(folder) else max(os.stat(each).st_mtime_ns for each in (folder, table_path))
     hints = frozenset([stem, *(name.partition("/")[0] for name in names if "/" in name)])
-    list_images = _list_images if is_cached else _list_images.__wrapped__
-    return _match_names(folder, list_images(folder, hints, version), stem, names, are_masks) or direct
+    depths = frozenset(name.count("/") for name in names)
+    for get_index in _index_groups(folder, stem, hints, depths, are_masks, version):
+        index = get_index()
+        if 2 * sum(name in index for name in names) > len(names):
+            tie = next((index[name] for name in names if len(index.get(name, ())) > 1), [])
+            return NamedFiles(folder, {name: each[0] for name, each in index.items() if len(each) == 1}, tie[:2])
+    return direct
 
 
 def may_have_files(table_path: str) -> bool:
@@ -111,10 +119,12 @@ def may_have_files(table_path: str) -> bool:
     return os.path.isfile(to_local_path(table_path))
 
 
-def _match_names(
-    folder: str, images: dict[str, list[str]], table: str, names: Sequence[str], are_masks: bool
-) -> NamedFiles | None:
-    """Among the groups of subfolders that have most of the names, take the one whose name fits the table best."""
+@lru_cache(maxsize=4)
+def _index_groups(
+    folder: str, table: str, hints: frozenset[str], depths: frozenset[int], are_masks: bool, version: int
+) -> list[Callable[[], dict[str, list[str]]]]:
+    """Return a lazy index for each group of subfolders, starting with that whose name fits the table best."""
+    images = _list_images(folder, hints)
     groups = defaultdict(list)
     for subfolder in images:
         split = find_split(subfolder)
@@ -123,15 +133,10 @@ def _match_names(
             subfolder
         )
     ranked = [groups[rank] for rank in sorted(groups, reverse=True)]
-    depths = {name.count("/") for name in names}
-    # The files of one table may also be spread over all folders.
-    for subfolders in (*ranked, list(images)):
-        paths = (posixpath.join(subfolder, file) for subfolder in subfolders for file in images[subfolder])
-        index = _index_by_name(paths, depths)
-        if 2 * sum(name in index for name in names) > len(names):
-            tie = next((index[name] for name in names if len(index.get(name, ())) > 1), [])
-            return NamedFiles(folder, {name: each[0] for name, each in index.items() if len(each) == 1}, tie[:2])
-    return None
+    if len(ranked) > 1:  # the files of one table may also be spread over all folders
+        ranked.append(list(images))
+    paths = [[posixpath.join(each, file) for each in group for file in images[each]] for group in ranked]
+    return [cache(partial(_index_by_name, each, depths)) for each in paths]
 
 
 def _index_by_name(paths: Iterable[str], depths: Iterable[int]) -> dict[str, list[str]]:
@@ -145,8 +150,7 @@ def _index_by_name(paths: Iterable[str], depths: Iterable[int]) -> dict[str, lis
     return index
 
 
-@lru_cache(maxsize=4)
-def _list_images(root: str, hints: frozenset[str], version: int) -> dict[str, list[str]]:
+def _list_images(root: str, hints: frozenset[str]) -> dict[str, list[str]]:
     """List the images by subfolder. The search goes deep only below names that suggest images, and the `hints`."""
     images = {}
     queue = deque([("", False)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 SPLITS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -10,7 +11,10 @@ SPLITS = {
     **dict.fromkeys(("test", "testing", "eval", "evaluation", "holdout"), "test"),
     **dict.fromkeys(("pred", "predict", "prediction", "unlabeled", "unlabelled"), "unlabeled"),
 }
-MASK = r"masks?|labels?|labelids|annotations?|annot|anno?|gt(fine)?|ground.?truths?|trimaps?|seg(mentation(s|class)?)?"
+MASK = (
+    r"ma?sks?|labels?|labelids|targets?|annotations?|annot|anno?|gt(fine)?|ground.?truths?|trimaps?"
+    r"|seg(mentation(s|class)?)?"
+)
 IMAGE = r"(jpeg)?images?|imgs?|leftimg8bit|photos?|pictures?|frames?|inputs?|originals?|rgb|sat"
 # A word ends at any character but a letter. Splits are often joined to the next word, as in "trainannot".
 START = r"(?:(?<![a-z])|(?<=train)|(?<=val)|(?<=valid)|(?<=test))"
@@ -42,6 +46,15 @@ def names_wearing(path: str) -> bool:
 def names_images(path: str) -> bool:
     """Return whether a path has a word for images."""
     return bool(IMAGE_WORD.search(_separate_words(path)))
+
+
+def find_only_sibling(mask: str, others: Collection[str]) -> str | None:
+    """Return the one name, among the folders beside that of masks, that can hold their images."""
+    split = find_split(mask)
+    fitting = [name for name in others if find_split(name) == split]
+    if not fitting and split is None:
+        fitting = list(others)
+    return fitting[0] if len(fitting) == 1 and not names_wearing(fitting[0]) else None
 
 
 def remove_roles(path: str) -> str:

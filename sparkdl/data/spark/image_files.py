@@ -21,7 +21,7 @@ from sparkdl.data.io.files import list_local_folder, sample_table
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
-from sparkdl.data.layouts.examples import Examples, can_train, is_litter, list_examples, list_files
+from sparkdl.data.layouts.examples import Examples, can_train, list_examples, list_files, list_telling_columns
 from sparkdl.data.layouts.matching import Listing, find_wrapper
 from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.spark.columns import quote_column
@@ -35,7 +35,6 @@ from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import Location
-from sparkdl.storage.markers import is_hidden
 from sparkdl.versions import create_dataframe
 
 log = get_reader_logger(__name__)
@@ -66,7 +65,9 @@ def describe_path(spark: SparkSession, path: str) -> tuple[Listing | None, Files
         return None, None
 
 
-def _list_folder(spark: SparkSession, path: str, storage: Files | None, options: Mapping[str, Any]) -> Listing | None:
+def _list_folder(
+    spark: SparkSession, path: str, storage: Files | None, options: Mapping[str, Any], columns: Collection[str] = ()
+) -> Listing | None:
     """List a folder or a pattern, unless it holds tables. Without `storage`, text files count as tables."""
 
     def read_head(name: str) -> bytes:
@@ -76,16 +77,15 @@ def _list_folder(spark: SparkSession, path: str, storage: Files | None, options:
         return storage.read_bytes(file)[: contents.HEAD_BYTES]
 
     if isinstance(storage, LocalFiles):
-        return list_local_folder(path)
+        return list_local_folder(path, columns)
     if storage is not None and (location := Location(storage, path)).entries:
         root = location.path.rstrip("/")
         paths = list_files(storage, root)
     else:
         source = spark.read.format("binaryFile").options(**options).option("recursiveFileLookup", True)
         root, paths = _split_root(path, list(map(unquote, source.load(path).inputFiles())))
-        paths = [name for name in paths if not is_litter(name)]
-    visible = [name for name in paths if not any(map(is_hidden, name.split("/")))]
-    kind = contents.detect_contents(visible, read_head)
+        paths = [name for name in paths if not contents.is_litter(name)]
+    kind = contents.detect_contents(list(filter(contents.may_be_table, paths)), read_head, columns)
     return None if kind is None else Listing(root, paths, kind, sample_table)
 
 
@@ -113,10 +113,10 @@ def read_folder(
     if is_declared and len(source.load(path).columns) > len(("path", "modificationTime", "length", "content")):
         return None
     storage = None if options else _find_storage(spark, path)
-    listing = _list_folder(spark, path, storage, options)
+    listing = _list_folder(spark, path, storage, options, list_telling_columns(spec, info, expected_columns))
     if listing is None or (is_declared and listing.contents != contents.IMAGES):
         return None
-    if file_format in TEXT_FORMATS and not can_train(listing):
+    if file_format in TEXT_FORMATS and not can_train(listing, spec, info, expected_columns):
         return None  # such as plots below a table
     examples = list_examples(listing, storage, spec, info, expected_columns)
     if not isinstance(examples, Examples):

@@ -121,6 +121,8 @@ def _round_to_black_and_white(image: Any) -> Array | None:
     """Return classes of 0 and 255, or None unless all other values are explained by the edges between those two."""
     pillow = import_pillow()
     gray = np.asarray(image.convert("L"))
+    if 0 < gray.max() <= 127:  # small class numbers, which rounding would erase
+        return None
     rounded = (gray > 127) * np.uint8(255)
     errors = np.abs(np.asarray(image.convert("RGB"), np.int16) - rounded[:, :, None]).max(axis=2).astype(np.uint8)
     area_error = pillow.Image.fromarray(errors).filter(pillow.ImageFilter.MinFilter(3)).getextrema()[1]

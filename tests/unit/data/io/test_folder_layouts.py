@@ -4,9 +4,12 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from pyarrow import fs
 
 from sparkdl.data import DataFiles, DataSpec, read_path
+from sparkdl.data.io import files
 from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.layouts import named_files
 from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.data.layouts.named_files import find_named_files
 from sparkdl.errors import DataError
@@ -49,6 +52,9 @@ def test_each_split_is_found_and_read(tmp_path, name):
         ("JPEGImages/#.jpg Annotations/#.xml", "Annotations/0.xml"),
         ("{train,val}2017/#.jpg annotations/instances.json", "instances.json"),
         ("images/a#.png masks/b#.png", "same names"),
+        ("scans/a#.png masks/m#.png", "masks/m2.png.*--label label"),
+        ("CXR_png/#.png ManualMask/{left,right}Mask/#.png", "same names"),
+        ("s#/{images/s#,masks/a,masks/b}.png", "same names"),
         ("{train,test}/#.jpg", "without labels"),
         ("images/#.png {masks,labels}/#.png", "one mask"),
         ("{train_a,train_b,test}/{cat,dog}/#.png", "one train split"),
@@ -59,7 +65,7 @@ def test_other_folders_are_refused(tmp_path, pattern, message):
     with pytest.raises(DataError, match=message):
         describe_folder(path)
     with pytest.raises(DataError, match=message):
-        read(path, expected_columns=["label"])
+        read(path, expected_columns=["y"])
 
 
 @pytest.mark.parametrize(
@@ -81,6 +87,69 @@ def test_nothing_is_lost_in_silence(tmp_path, caplog, pattern, message):
 
 def test_images_without_a_mask_are_scored(tmp_path):
     assert len(read(write_files(tmp_path, "{images,masks}/#.png images/new.png"))) == 4
+
+
+@pytest.mark.parametrize("pattern", ["{mask,face}/#.png", "face/a#.png mask/b#.png"])
+@pytest.mark.parametrize(
+    "request_", [{"expected_columns": ["label"]}, {"spec": DataSpec("image", "label", image="encoded")}]
+)
+def test_the_column_label_means_classes(tmp_path, caplog, pattern, request_):
+    assert [row["label"] for row in read(write_files(tmp_path, pattern), **request_)] == ["face"] * 3 + ["mask"] * 3
+    assert "read as classes" in caplog.text
+
+
+@pytest.mark.parametrize("pattern", ["p#.jpg p#_mask.jpg", "{img,mask}_#.jpg", "{mask,face}/#.png"])
+def test_only_a_request_for_masks_takes_files_for_masks(tmp_path, pattern):
+    path = write_files(tmp_path, pattern)
+    assert len(read(path, spec=DataSpec("image", image="encoded"))) == 6
+    assert len(read(path, spec=DataSpec("image", "mask", image="encoded"))) == 3
+
+
+@pytest.mark.parametrize("name", ["test", "new_photos"])
+def test_other_images_do_not_get_the_training_masks(tmp_path, name):
+    write_files(tmp_path, f"{{images,masks,{name}}}/#.png")
+    spec = DataSpec("image", "mask", image="encoded", task="segmentation")
+    assert len(read(tmp_path / "images", spec=spec)) == 3
+    with pytest.raises(DataError, match="without labels"):
+        read(tmp_path / name, spec=spec)
+
+
+@pytest.mark.parametrize(
+    ("text", "columns", "found"),
+    [
+        ("Hello,\nmy order # is late.\nThanks", [], "text"),
+        ("Well, order # is late.\nThanks, Bob", [], "text"),
+        ("Hi\nmy order # is late.", ["label"], "text"),
+        ("Amount.\n1\n#\n", [], "Amount."),
+        ("Town.\nRome\nOslo #\n", ["Town."], "Town."),
+        ("x,label\n#,a\n", ["label"], "x"),
+    ],
+)
+def test_documents_are_told_from_tables(tmp_path, text, columns, found):
+    for file in Path(write_files(tmp_path, "{a,b}/#.txt")).rglob("*.txt"):
+        file.write_text(text.replace("#", file.stem))
+    assert open_file_dataset(tmp_path, expected_columns=columns).schema.names[0] == found
+
+
+def test_a_table_folder_at_a_url_gives_each_row_once(tmp_path, monkeypatch):
+    for k in "01":
+        (tmp_path / f"train.parquet/y={k}").mkdir(parents=True)
+        write_table(tmp_path / f"train.parquet/y={k}/a.parquet", file=[f"/{k}.png"])
+    monkeypatch.setattr(files, "arrow_filesystem", lambda _: (fs.LocalFileSystem(), f"{tmp_path}/train.parquet"))
+    monkeypatch.setattr(files, "_find_table", lambda _: None)
+    rows = read("s3://bucket/train.parquet", spec=DataSpec("file", "y", image="encoded"))
+    assert rows == [{"file": "/0.png", "y": 0}, {"file": "/1.png", "y": 1}]
+
+
+def test_columns_share_an_index_and_readers_see_new_files(tmp_path, monkeypatch):
+    write_files(tmp_path, "images/#.png")
+    table = write_table(tmp_path / "train.csv", id=[0, 1, 7], y=[0, 1, 0])
+    assert not find_named_files(table, ["7", "8"])
+    with monkeypatch.context() as patch:
+        patch.delattr(named_files, "_index_by_name")
+        assert find_named_files(table, ["0", "1"])
+    write_files(tmp_path, "images/7.png")
+    assert read(table, spec=DataSpec("id", "y", image="encoded"))[2]["id"].endswith("7.png")
 
 
 @pytest.mark.parametrize("text", ["x;y\n#;2\n", "x\n#\n", "Report #\nx,y#\n1,2\n3,4\n", '{"x": #}\n'])

@@ -105,7 +105,15 @@ def test_only_black_and_white_masks_are_rounded(form, blur):
         decode_mask(save(np.hstack([DISC, DISC // 2])))
 
 
-@pytest.mark.parametrize("mask", [DISC // 255, DISC // 100, np.hstack([DISC, DISC // 100])])
+def test_thin_lines_keep_their_classes():
+    mask = np.zeros((128, 128), np.uint8)
+    mask[:, 10:110:10] = np.arange(1, 11)
+    np.testing.assert_array_equal(decode_mask(encode(mask)).classes, mask)
+
+
+@pytest.mark.parametrize(
+    "mask", [np.pad(np.ones((16, 16), np.uint8), 120), DISC // 255, DISC // 100, np.hstack([DISC, DISC // 100])]
+)
 def test_class_numbers_in_a_jpeg_file_are_refused(mask):
     with pytest.raises(ValueError, match="as PNG"):
         decode_mask(encode(mask, "JPEG"))
