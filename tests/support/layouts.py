@@ -42,7 +42,7 @@ LAYOUTS = {
     "drone": ("original_images/#.jpg label_images_semantic/#.png", ROOT, "semantic/#.png"),
     "water": ("water_{images,body_masks}/#.jpg", ROOT, "masks/#.jpg"),
     "targets": ("{input,target}/#.png", ROOT, "target/#.png"),
-    "extras": ("{images,masks,overlays}/#.png", ROOT, "masks/#.png"),
+    "extras": ("{images,masks}/#.png overlays/#.jpg", ROOT, "masks/#.png"),
     "one folder": ("#.png #_mask.png", ROOT, "#_mask.png"),
     "segnet": ("{train,val,test}{,annot}/#.png train.txt", ("train", "val", "test"), "annot/#.png"),
     "camvid": ("{train,test}/#.png {train,test}_labels/#_L.png", ("train", None, "test"), "_labels/#_L.png"),

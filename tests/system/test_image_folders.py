@@ -18,6 +18,7 @@ from sparkdl.api.autoconfig import kinds
 from sparkdl.cli import _encoders, _engine, _image_columns
 from sparkdl.cli.commands import train
 from sparkdl.data import read_path
+from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.ml import PretrainedEncoder
@@ -142,7 +143,7 @@ def test_unusable_layouts_are_explained():
     shutil.copytree("pictures", "splits/train")
     shutil.copytree("pictures", "splits/test")
     with pytest.raises(DataError, match="got the splits test, train"):
-        sparkdl.fit("splits", "tabular", spec)
+        open_file_dataset("splits", spec=spec)
 
 
 def test_plots_beside_a_table_are_not_an_image_folder(pictures):

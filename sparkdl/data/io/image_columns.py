@@ -48,15 +48,18 @@ class DecodedColumn(NamedTuple):
     hashes: Array
 
 
-def read_images(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> DecodedColumn:
-    """Decode files, paths or structs, and add the invalid rows to `problems`."""
+def read_images(
+    field: StorageField, values: pa.Array, problems: InvalidRowCollector, *, finds_unscaled: bool = True
+) -> DecodedColumn:
+    """Decode files, paths or structs, and add the invalid rows to `problems`. `finds_unscaled` costs a decoding."""
     view = field.view
 
     def read(row: int) -> tuple[Array, bytes, Size, int]:
         content = load_image_value(values[row].as_py()) or b""
         source = content if isinstance(content, bytes) else spark_image_to_array(content, None)
         pixels, size = view.render(source)
-        check_pixel_range(source, field.pixel_range, field.name, row, problems)
+        if finds_unscaled or field.pixel_range:
+            check_pixel_range(source, field.pixel_range, field.name, row, problems)
         if field.payloads == "none":
             return pixels, b"", size, 0
         if size == get_size(pixels):  # such files train the same model as arrays

@@ -51,7 +51,8 @@ def detect_contents(
         found = list(filter(pattern.fullmatch, paths))
         if contents == IMAGES and len(found) == len(paths):
             return contents
-        if len(found) < 2:
+        is_scored_document = contents == TEXTS and list(columns) == ["text"] and paths[0].endswith(".txt")
+        if len(found) < (1 if is_scored_document else 2):
             continue
         if contents == TEXTS:
             sample = found[len(found) // (2 * SAMPLE_FILES) :: 1 + len(found) // SAMPLE_FILES]
@@ -132,7 +133,8 @@ def _are_tables(heads: Sequence[bytes], columns: Collection[str]) -> bool:
     lines = [[line for line in text.splitlines() if line.strip()] for text in texts]
     firsts = {"".join(each[:1]) for each in lines}
     has_rows = any(len(each) > 1 for each in lines) or len(heads[0]) == HEAD_BYTES
-    if len(firsts) == 1 and has_rows and not re.search(r": |[.!?]$|^[^,]*,$", min(firsts)):
+    may_be_header = not columns or not set(re.findall(r"\w+", min(firsts).lower())).isdisjoint(columns)
+    if len(firsts) == 1 and has_rows and may_be_header and not re.search(r": |[.!?]$|^[^,]*,$", min(firsts)):
         return True
     return 2 * sum(map(_is_table, lines)) >= len(heads)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
@@ -118,11 +118,15 @@ def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing,
 
 def list_files(storage: Files, folder: str) -> list[str]:
     """Return the relative paths of the files below a folder, without litter."""
+    return [path for path in _walk(storage, folder) if not is_litter(path)]
+
+
+def _walk(storage: Files, folder: str) -> Sequence[str]:
     paths = Location(storage, folder).contents
     if "null" in paths:  # the recursive listing of Hadoop's ViewFs has no names
-        below = {name: list_files(storage, f"{folder}/{name}") for name in storage.listdir(folder)}
+        below = {name: _walk(storage, f"{folder}/{name}") for name in storage.listdir(folder)}
         paths = sorted(posixpath.join(name, path).rstrip("/") for name in below for path in below[name] or [""])
-    return [path for path in paths if not is_litter(path)]
+    return paths
 
 
 def can_train(listing: Listing, spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> bool:
@@ -144,7 +148,7 @@ def list_telling_columns(spec: DataSpec | None, info: DataInfo | None, expected:
 
 def _list_columns(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> set[str]:
     known = spec if info is None else info.spec
-    return {*expected, *known.features, *known.label_columns} if known else set(expected)
+    return {*expected, *(known.features if known else ()), *(spec.label_columns if spec else ())}
 
 
 def _choose_label(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> str | None:
@@ -171,7 +175,7 @@ def _refuse_splits(listing: Listing, match: Match) -> None:
         flags = " ".join(f"{SPLIT_FLAGS[split]} {listing}/{path}" for split, path in match.splits.items())
         raise DataError(
             f"{listing} must hold one set of rows; got the splits {', '.join(sorted(match.splits.values()))}. Pass "
-            f"each split on its own, as in {flags}."
+            f"the path of one split, such as {listing}/{min(match.splits.values())}. The command line takes {flags}."
         )
 
 

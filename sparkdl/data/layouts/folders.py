@@ -92,7 +92,9 @@ def _report_unused(listing: Listing, match: Match) -> None:
     """Warn of what the readers of the splits will not see."""
     if match.label is None:
         for table in sorted(set(filter(TABLE_NAME.fullmatch, listing.paths)) - set(match.splits.values())):
-            log.warning("%s/%s is not used, because it is no split that names images and has labels", listing, table)
+            log.warning(
+                "%s/%s is not used, because it lacks the names of images, the labels or a split's name", listing, table
+            )
         return
     prefixes = tuple(f"{name}/" for name in match.splits.values())
     masks = {mask for path, mask in match.labels.items() if path.startswith(prefixes)}

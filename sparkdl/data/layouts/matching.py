@@ -34,8 +34,9 @@ NO_CLASS = "unsup"  # the unlabeled documents of aclImdb
 MAX_TABLES = 16
 ADVICE = (
     "A folder can hold tables, one subfolder per class of images or text files, images beside masks with the same "
-    "names, or images beside a table with their names and labels, each also in splits such as train and test. Convert "
-    "other data to a table of numbers, arrays or image paths. Object detection is not supported."
+    "names or a suffix such as _mask or _gt, or images beside a table that has a header row and columns for their "
+    "names and labels, each also in splits such as train and test. Convert other data to a table of numbers, arrays "
+    "or image paths."
 )
 
 
@@ -138,7 +139,8 @@ class ImagesBesideMasks:
         names = {posixpath.dirname(path) for path in labels}
         found = {_cut_after_split(name, wrapper): find_split(name[len(wrapper) :]) for name in sorted(names)}
         splits = _choose_splits(listing, found) if len(set(found.values()) - {None}) > 1 else {}
-        return Match("images beside masks", self._weigh(folders, labels), MASK, labels, splits)
+        description = f"images beside masks ({' with '.join(min(labels.items()))})"
+        return Match(description, self._weigh(folders, labels), MASK, labels, splits)
 
     def _weigh(self, folders: Mapping[str, list[str]], labels: Mapping[str, str]) -> int:
         """Yield to class folders if the paired folders may be classes, and lack most of the images outside splits."""
@@ -259,7 +261,26 @@ def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: b
             f"names; found {summarize_files(listing.paths)}. Rename them, or pass a table with the paths of each image "
             'and its one mask. If the folders are classes, pass label="label" or --label label.'
         )
+    if matches and label is None and (rival := _find_rival_of_masks(listing, matches[0])):
+        raise DataError(
+            f"{listing} must have one folder of masks; got {matches[0].description}, but {rival} also has one file per "
+            'image. To use these masks, pass label="mask" or --label mask. To use the other folder, put its files in '
+            "their place, under the names of the images."
+        )
     return matches[0] if matches else None
+
+
+def _find_rival_of_masks(listing: Listing, match: Match) -> str | None:
+    """Return an unused folder beside the masks with one lossless file per image, as DRIVE's 1st_manual is."""
+    if match.label != MASK:
+        return None
+    masks = Counter(map(posixpath.dirname, match.labels.values()))
+    used = {*masks, *map(posixpath.dirname, match.labels)}
+    sizes = Counter(posixpath.dirname(path) for path in listing.examples if not _is_jpeg(path))
+    images = Counter(map(posixpath.dirname, listing.examples))
+    expected = {(posixpath.dirname(name), images[name]) for name in used - masks.keys()}
+    rivals = [name for name in sizes.keys() - used if (posixpath.dirname(name), sizes[name]) in expected]
+    return min((name for name in rivals if name and not _find_own_split(name)), default=None)
 
 
 def find_mask_among_classes(match: Match) -> str | None:
@@ -280,7 +301,8 @@ def find_mask_among_classes(match: Match) -> str | None:
 def explain_refusal(listing: Listing) -> DataError:
     """Return the error for a folder without a layout, which says what was found and what would work."""
     problem = "without labels" if listing.contents in (IMAGES, TEXTS) else "that sparkdl does not read"
-    return DataError(f"{listing} has {listing.contents} {problem}; found {summarize_files(listing.paths)}. {ADVICE}")
+    advice = f"{ADVICE} Object detection is not supported." if listing.contents == IMAGES else ADVICE
+    return DataError(f"{listing} has {listing.contents} {problem}; found {summarize_files(listing.paths)}. {advice}")
 
 
 def summarize_files(paths: Iterable[str], shown: int = 6) -> str:

@@ -278,7 +278,9 @@ class _ShardFormatConverter:
             x, self.features = read_columns_as_matrix(self.features, batch, problems)
             return x
         values = get_decoded_column(batch, self.features.name)
-        x, self.features, payloads, self._image_sizes, hashes = read_images(self.features, values, problems)
+        x, self.features, payloads, self._image_sizes, hashes = read_images(
+            self.features, values, problems, finds_unscaled=self.spec.reading.preserves_images
+        )
         form = self.features.payloads
         if form == "originals" or (form == "files" and x.shape[1] > SMALL_VALUES):
             digests = b"".join(blake2b(payload, digest_size=DIGEST.row_bytes).digest() for payload in payloads)

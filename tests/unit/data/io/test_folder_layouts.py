@@ -55,6 +55,7 @@ def test_each_split_is_found_and_read(tmp_path, name):
         ("scans/a#.png masks/m#.png", "masks/m2.png.*--label label"),
         ("CXR_png/#.png ManualMask/{left,right}Mask/#.png", "same names"),
         ("s#/{images/s#,masks/a,masks/b}.png", "same names"),
+        ("{training,test}/{images/#,mask/#_mask,1st_manual/#_manual1}.png", "1st_manual also"),
         ("{train,test}/#.jpg", "without labels"),
         ("images/#.png {masks,labels}/#.png", "one mask"),
         ("{train_a,train_b,test}/{cat,dog}/#.png", "one train split"),
@@ -129,6 +130,14 @@ def test_documents_are_told_from_tables(tmp_path, text, columns, found):
     for file in Path(write_files(tmp_path, "{a,b}/#.txt")).rglob("*.txt"):
         file.write_text(text.replace("#", file.stem))
     assert open_file_dataset(tmp_path, expected_columns=columns).schema.names[0] == found
+
+
+def test_one_document_is_scored(tmp_path):
+    file = tmp_path / "a.txt"
+    file.write_text("Big win\nThe text follows.")
+    assert [row["text"] for row in read(file, spec=DataSpec("text"))] == ["Big win\nThe text follows."]
+    file.write_text("text\none\ntwo")
+    assert len(read(file, spec=DataSpec("text"))) == 2
 
 
 def test_a_table_folder_at_a_url_gives_each_row_once(tmp_path, monkeypatch):
