@@ -37,7 +37,7 @@ def label_by_subfolder(args: argparse.Namespace) -> None:
 def reads_image_folder(args: argparse.Namespace) -> bool:
     """Return whether the format or a local folder shows that a job without a configuration trains on images."""
     is_local = getattr(args, "may_be_folder", False) and not is_remote(args.data)
-    folder = open_folder(args.data, is_required=False) if is_local else None
+    folder = open_folder(args.data, args.label or (), is_required=False) if is_local else None
     has_format = hasattr(args, "may_be_folder") and (args.format or "").lower() in IMAGE_FORMATS
     return has_format or (folder is not None and folder.has_images and folder.task != SEGMENTATION)
 
@@ -52,7 +52,9 @@ def apply_layout(args: argparse.Namespace, spark: SparkSession | None) -> dict[s
     folder = None
     is_required = needs_label(args) and not args.label
     if args.may_be_folder:
-        folder = open_folder(args.data, spark if is_remote(args.data) else None, is_required=is_required)
+        folder = open_folder(
+            args.data, args.label or (), spark if is_remote(args.data) else None, is_required=is_required
+        )
     if is_required and not (folder and folder.label):
         raise ConfigError(f"The column to predict is required for {redact(args.data)}; got none. Pass --label.")
     if folder is None:

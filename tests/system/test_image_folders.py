@@ -143,7 +143,7 @@ def test_unusable_layouts_are_explained():
     shutil.copytree("pictures", "splits/train")
     shutil.copytree("pictures", "splits/test")
     with pytest.raises(DataError, match="got the splits test, train"):
-        next(open_file_dataset("splits", spec=spec).batches())
+        open_file_dataset("splits", spec=spec)
 
 
 def test_plots_beside_a_table_are_not_an_image_folder(pictures):

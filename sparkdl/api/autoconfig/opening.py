@@ -63,8 +63,12 @@ def open_rows(data: Any, draft: DataSpec, features: Sequence[str], excluded: Seq
     return OpenedRows(data, to_arrow_table(rows, [*features, *labels, *excluded] if features else ()), features, door)
 
 
-def open_folder(data: Any, spark: SparkSession | None = None, *, is_required: bool) -> FolderContents | None:
-    """Return the layout of a folder of images or text files, or None for any other data. `spark` may list it.
+def open_folder(
+    data: Any, labels: Sequence[str], spark: SparkSession | None = None, *, is_required: bool
+) -> FolderContents | None:
+    """Return the layout of a folder of images or text files, or None for any other data.
+
+    The `labels` that the user has named decide between classes and masks. `spark` may list the folder.
 
     Raises:
         DataError: If the layout `is_required` to find the labels, but the folder has no usable one.
@@ -77,7 +81,7 @@ def open_folder(data: Any, spark: SparkSession | None = None, *, is_required: bo
 
         path = to_spark_url(path, spark)
     try:
-        return describe_folder(path, spark)
+        return describe_folder(path, spark, label=next(iter(labels), None))
     except DataError:
         if is_required:
             raise

@@ -104,11 +104,13 @@ def complete_call(data: Any, valid: Any, wishes: Wishes) -> Call:
     _check_network(net, has_label=spec is not None or "label" in wishes.columns or is_array_pair(data))
     has_task = net is not None and name_network(FitSettings(net).net) in NETWORK_TASKS
     is_described = spec is not None or wishes.columns or wishes.weights is not None or has_task
-    folder = open_folder(data, is_required=not is_described)
+    is_path = isinstance(data, str | os.PathLike)
+    options = spec.to_dict() if is_path and isinstance(spec, DataSpec) else spec
+    named = {**options, **wishes.columns} if isinstance(options, Mapping) else wishes.columns
+    folder = open_folder(data, _list_names(named.get("label", ())), is_required=not is_described) if is_path else None
     if folder is None:
         return _complete_arguments(data, wishes, valid is not None, {})._replace(valid=valid)
-    options = spec if isinstance(spec, Mapping | None) else resolve_spec(spec).to_dict()
-    if valid is None and (options or {}).keys().isdisjoint(SPLIT_KEYS):
+    if valid is None and named.keys().isdisjoint(SPLIT_KEYS):
         valid = select_split(data, folder.valid)
     elif folder.valid:
         log.warning("%s is not used, because the call names other validation rows", redact(folder.valid))

@@ -44,12 +44,13 @@ class FolderContents(NamedTuple):
     has_images: bool
 
 
-def describe_folder(path: str, spark: Any = None) -> FolderContents | None:
+def describe_folder(path: str, spark: Any = None, *, label: object = None) -> FolderContents | None:
     """Find the layout of a folder, and warn of the files that none of its splits uses.
 
     Args:
         path: Path or URL.
         spark: A session whose file systems list the folder.
+        label: The label that the user has named, if any. "label" rules out masks, and "mask" rules out classes.
 
     Returns:
         The layout, or None for a file, a folder of table files, a table, a catalog name or a missing path.
@@ -60,7 +61,7 @@ def describe_folder(path: str, spark: Any = None) -> FolderContents | None:
     listing, storage = _list(path, spark)
     if listing is None:
         return None
-    match = choose_layout(listing)
+    match = choose_layout(listing, str(label) if label in (LABEL, MASK) else None)
     if match is None or match.strength < 0:
         if (nearby := find_masks_nearby(listing, storage)) is None:
             raise explain_refusal(listing)
@@ -92,7 +93,9 @@ def _report_unused(listing: Listing, match: Match) -> None:
     """Warn of what the readers of the splits will not see."""
     if match.label is None:
         for table in sorted(set(filter(TABLE_NAME.fullmatch, listing.paths)) - set(match.splits.values())):
-            log.warning("%s/%s is not used, because it is no split that names images and has labels", listing, table)
+            log.warning(
+                "%s/%s is not used, because it lacks the names of images, the labels or a split's name", listing, table
+            )
         return
     prefixes = tuple(f"{name}/" for name in match.splits.values())
     masks = {mask for path, mask in match.labels.items() if path.startswith(prefixes)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -12,10 +12,15 @@ from sparkdl._typing import Array
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Params
 
-if TYPE_CHECKING:
-    from sparkdl.nn.containers.sequential import FusedLayerChain
-
 SHORT_STEPS = 32  # up to this length, another pass would cost more than the padding that it skips
+
+
+class Chain(Protocol):
+    """Layers that run one after another."""
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]: ...
+
+    def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array: ...
 
 
 @dataclass(frozen=True)
@@ -25,7 +30,7 @@ class TrimmingChain:
     Unless `trims_end`, only leading zeros are padding.
     """
 
-    chain: FusedLayerChain
+    chain: Chain
     trims_end: bool
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:

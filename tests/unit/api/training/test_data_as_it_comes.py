@@ -59,6 +59,12 @@ def test_the_splits_of_a_folder_validate_and_test(pets, capsys, caplog):
     assert "val is not used" in caplog.text
 
 
+def test_the_label_decides_between_classes_and_masks(tmp_path):
+    for i in range(16):
+        write_photo(tmp_path / ("face", "mask")[i % 2] / f"{i // 2}.png", i % 2)
+    assert fit(tmp_path, CNN, label="label").classes == ("face", "mask")
+
+
 def test_a_damaged_test_image_does_not_lose_the_model(pets, caplog):
     (pets / "test_set/cats/0.png").write_bytes(b"\x89PNG\r\n")
     assert fit(pets, CNN).updates
