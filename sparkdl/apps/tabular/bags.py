@@ -172,6 +172,7 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
         return None
     task = loop.planned
     settings = flatten_settings(model=task.model.net, optimizer=task.optimizer, schedule=task.schedule)
+    settings = {key: value for key, value in settings.items() if not key.endswith(".trim")}  # which 0.6.0 lacks
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
     # The digests of 0.5.0 lack these keys. The checksum of the rows covers any effect that they have.
