@@ -13,9 +13,10 @@ from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig
 from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.spec import SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, get_image_side
 
 Kinds = dict[str, dict[str, Any]]
 
@@ -212,7 +213,13 @@ def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: Dat
             f"{format_names(lost)} must hold numbers or lists of numbers, and nested lists must be the only feature. "
             "Convert the lists, or choose the columns with features= or --features."
         )
-    if get_image_side(given.network) is not None and not given.shape:
+    reads_images = get_image_side(given.network) is not None
+    if reads_images and given.task == SEGMENTATION and given.network not in PIXEL_NETWORKS:
+        raise ConfigError(
+            f"{given.network} predicts one class per image; got the masks {data.spec.label_name!r} as the label. For "
+            'segmentation, use the network "unet".'
+        )
+    if reads_images and not given.shape:
         _check_image_inputs(used, features, str(given.network))
 
 
