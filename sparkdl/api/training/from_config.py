@@ -13,6 +13,7 @@ from sparkdl.api.training.request import list_given_values, resolve_spec
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_training_options
 from sparkdl.config import Config
+from sparkdl.data.spec import list_guesses
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.train import Callback, FitSpec
 
@@ -38,6 +39,8 @@ def fit_from_config(
     """
     section = config.training
     spec = config.resolve_spec()
+    if "image" in list_guesses(spec):  # which has served only to open the files
+        spec = replace(spec, image="none")
     settings = build_fit_settings(config)
     configured = Decision(USER, list_given_values(spec, settings, config.strategy, section.workers))
     arguments: dict[str, Any] = {

@@ -21,6 +21,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
+from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
@@ -36,8 +37,9 @@ from sparkdl.cli.saving import check_output_paths
 from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import Config, load
 from sparkdl.config.load import apply_override
+from sparkdl.data.io.arrow import is_spark_image_type
 from sparkdl.data.io.image_files import LABEL
-from sparkdl.data.spec import SCALING, DataSpec
+from sparkdl.data.spec import SCALING, DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import may_read_contents
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
@@ -182,4 +184,15 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
             warn_unless_shipped(name, kind.encoder, kind.revision)
     if task.has_tags and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")
+    if spark is not None and _holds_undeclared_files(spec, hints, inferred):
+        # Spark opens the data before the fit has chosen an encoding, and resolves the files only of an image column.
+        config = replace(config, data=replace(config.data, spec=add_guesses(spec, image="encoded")))
     return config, hints._replace(possible_codes=()) if "ambiguous" in keys else hints
+
+
+def _holds_undeclared_files(spec: DataSpec, hints: ColumnHints, inferred: InferredConfig) -> bool:
+    """Return whether the only feature holds or names image files, and has neither an encoder nor `data.image`."""
+    name, *others = spec.features
+    if others or spec.columns or spec.image != "none" or inferred.features.get(name, {}).get("kind") != "image":
+        return False
+    return not is_spark_image_type(hints.profiles[name].type) and len(spec.shape or (0, 0, 0)) == 3

@@ -1,5 +1,6 @@
 """Fits on folders and sequences without any preparation, from `fit`, the commands and an estimator."""
 
+import itertools
 import json
 
 import numpy as np
@@ -10,6 +11,7 @@ import sparkdl
 from sparkdl.errors import DataError
 from sparkdl.ml import NeuralNetworkClassifier
 from tests.support.commands import require_success, run_command
+from tests.support.layouts import write_files, write_table
 from tests.support.pictures import encode
 from tests.support.spark_processes import ROOT
 
@@ -122,6 +124,24 @@ def test_the_command_fine_tunes_a_model_of_pixels_with_its_scaling(version, tmp_
     first, second = (sparkdl.load(tmp_path / name).data for name in "ab")
     assert first.spec.standardize == (version == 8)
     np.testing.assert_array_equal(second.preprocess.std, first.preprocess.std)
+
+
+@pytest.mark.parametrize("layout", ["classes", "table", "masks"])
+def test_the_command_trains_the_same_network_on_spark(layout, spark, pets, tmp_path):
+    options = ["--set", "training.epochs=1", "--set", "training.workers=1", "--overwrite", "--output", tmp_path / "m"]
+    options += [] if layout == "masks" else ["--set", "model.name=cnn"]
+    folder = pets if layout == "classes" else tmp_path / layout
+    for split, i in itertools.product(("train", "test"), range(8)):
+        write_photo(tmp_path / f"table/{split}_images/{i}.png", i % 2)
+        write_table(tmp_path / f"table/{split}.csv", id=range(8), y=Y[:8])
+        write_photo(tmp_path / f"masks/{split}/images/{i}.png", i % 2)
+        write_files(tmp_path, f"masks/{split}/masks/{i}.png")
+    options += ["--label", "y"] if layout == "table" else []
+    losses = []
+    for engine in (["--master", spark.sparkContext.master], ["--set", "training.backend=threads"]):
+        require_success("train", "--data", folder, *options, *engine)
+        losses.append(json.loads((tmp_path / "m/metrics.json").read_text())["test.loss"])
+    assert losses[0] == pytest.approx(losses[1], rel=1e-3)
 
 
 def test_grouped_recordings_train_on_spark(spark):
