@@ -599,7 +599,7 @@ def forbids_cropping(spec: DataSpec) -> bool:
 
 
 def add_guesses(spec: DataSpec, **options: Any) -> DataSpec:
-    """Return a copy with image options from a sample, which `list_guesses` then names."""
+    """Return a copy with image options that the user has not set, which `list_guesses` then names."""
     return replace(spec, **options, _guessed=(*spec._guessed, *options))
 
 

@@ -99,7 +99,7 @@ NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
 def choose(
     columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection, door: Door
 ) -> InferredConfig:
-    """Choose the configuration for profiled columns and the task of the label, which is None if a loss decides.
+    """Choose the configuration for profiled columns. `task` is that of the label, or None for masks or no label.
 
     Raises:
         ConfigError: If the network that the user has named cannot read the columns.

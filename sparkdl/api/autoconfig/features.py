@@ -153,7 +153,7 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
 
 
 def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> dict[str, str]:
-    """Return the distinct key beside nothing but lists of varying length. It could only leak the order of the rows."""
+    """Return the reason to leave out a distinct key beside lists of varying length. Such a key can only leak."""
     lists = [column.name for column in columns if column.lists and column.lists.varies and column.lists.depth == 1]
     others = [column for column in columns if column.name not in lists]
     if not lists or len(others) != 1 or not given.reads_contents or given.network == OWN_NETWORK or given.has_columns:
@@ -164,7 +164,7 @@ def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> d
 
 
 def _names_rows(column: ColumnProfile) -> bool:
-    """Return whether distinct values are names. Integers may also be amounts, so their column must be named so."""
+    """Return whether a column identifies its rows: distinct strings, or distinct values under the name of an id."""
     return column.is_row_id or (column.is_distinct and is_text(column.type))
 
 
@@ -183,7 +183,7 @@ def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | Non
 
 
 def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:
-    """Return whether a column is an array that a table cannot read, or not as what it is."""
+    """Return whether a column holds arrays that a table model would reject, or would misread as lists."""
     if column.lists is None:
         return column.holds == "vector" and column.kind is None
     is_wide = column.holds == "array" and column.lists.longest > SHORT_LIST

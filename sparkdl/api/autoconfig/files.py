@@ -26,7 +26,7 @@ def find_file_content(name: str, column: pa.Array, table_path: str) -> FileConte
     if is_spark_image_type(column.type):
         return "images"
     content = _classify_values(column, table_path) if holds_image_files(column.type) else None
-    # Any integers may equal the names of numbered files, so the column's name must agree.
+    # Any integers may equal the names of numbered files, so only a column named like an id or an image counts.
     is_id = IDENTIFIER_NAME.search(name) or IMAGE_WORD.search(name)
     may_be_names = is_text(column.type) or (pa.types.is_integer(column.type) and is_id)
     if content in (None, "file names") and may_be_names and table_path:

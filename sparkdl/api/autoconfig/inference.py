@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> tuple[InferredConfig, ColumnHints]:
-    """Infer the configuration for a DataFrame, a table or files. Also return what spares the fit another sample.
+    """Infer the configuration for a DataFrame, a table or files. The hints pass the profiles on to the fit.
 
     Raises:
         ConfigError: If the network that the user has named cannot read the columns.

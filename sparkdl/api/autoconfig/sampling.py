@@ -39,7 +39,7 @@ def read_sample(rows: Any, labels: Sequence[str] = (), count: int = SAMPLE_ROWS)
 
 
 def sample_and_profile(rows: Any, name: str) -> ColumnProfile:
-    """Profile one column from a sample that is small unless the values are small too. Spark reads no other column."""
+    """Profile one column from a few rows, or from up to SAMPLE_BYTES of rows if its profile needs more."""
     if is_spark_frame(rows):
         from sparkdl.data.spark.columns import quote_column
 

@@ -48,7 +48,7 @@ class Selection(NamedTuple):
     reads_contents: bool = True
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
-        """Return a copy that knows which arguments of `DataSpec` the user has set."""
+        """Return a copy that records which arguments of `DataSpec` the user has set."""
         return self._replace(
             shape=() if options.get("shape") is None else tuple(np.ravel(options["shape"]).tolist()),
             has_image_options=options.get("image", "none") != "none",
