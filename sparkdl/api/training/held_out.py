@@ -128,7 +128,7 @@ def _predict_fold(loop: FinishedLoop, rows: Rows, is_held_out: Array, share: flo
 
 
 def _adapt_to_fold(planned: FitSpec, rows: int) -> FitSpec:
-    """Return the fit on one worker and fewer rows."""
+    """Return the planned fit, adapted to train on one worker with only `rows` training rows."""
     training = replace(planned.training, virtual_workers=None, profile=False)
     if training.steps_per_epoch is not None:
         training = replace(training, steps_per_epoch=max(1, training.steps_per_epoch * rows // planned.info.train_rows))

@@ -51,7 +51,7 @@ class DecodedColumn(NamedTuple):
 def read_images(
     field: StorageField, values: pa.Array, problems: InvalidRowCollector, *, finds_unscaled: bool = True
 ) -> DecodedColumn:
-    """Decode files, paths or structs, and add the invalid rows to `problems`. `finds_unscaled` decodes deep files twice."""
+    """Decode files, paths or structs, and add the invalid rows to `problems`. `finds_unscaled` decodes twice."""
     view = field.view
 
     def read(row: int) -> tuple[Array, bytes, Size, int]:
