@@ -181,8 +181,9 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
         f"shop = {shop}": (draw(first)["shop"] == shop).sum() for shop in SHOPS
     }
     assert slices[""]["realized"] is None
-    assert {*slices[""]["drift"]} == {*FEATURES}
-    assert {*slices["shop = west"]["drift"]} == {*FEATURES} - {"shop"}
+    measured = {*FEATURES, "place (length)", "place (mean)", "place (spread)"}
+    assert {*slices[""]["drift"]} == measured
+    assert {*slices["shop = west"]["drift"]} == measured - {"shop"}
 
     # The second day's labels contradict the model, but are incomplete until two days later.
     write(folder / "lake", first, draw(first))
