@@ -1,4 +1,4 @@
-"""The interface through which the training loop and a strategy learn that a fit should take more workers."""
+"""The interface that tells the training loop and the strategy when to add workers."""
 
 from __future__ import annotations
 

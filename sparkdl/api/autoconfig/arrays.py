@@ -114,7 +114,7 @@ def _describe_steps(
 
 
 def _measure_lengths(spec: DataSpec, source: Source, column: ColumnProfile) -> tuple[int, int]:
-    """Return the least and the greatest length in all rows. Warn of a very long row, or refuse it."""
+    """Return a column's minimum and maximum list length. An outlier causes a warning, or DataError if too long."""
     shortest, longest = source.measure_lengths(spec, column.name)
     usual = column.lists.usual if column.lists else longest
     if longest > max(LONG_ROW_RATIO * usual, SHORT_LIST):

@@ -23,7 +23,7 @@ ARRAY_VALID_FRACTION = 0.15
 
 
 class Door(NamedTuple):
-    """The answers in which the entry points differ, because released programs depend on them.
+    """The defaults that differ between entry points, which are kept for backward compatibility.
 
     Attributes:
         takes_any_type: Whether the network's own checks decide which types the listed features may have.

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+import pyarrow as pa
+
 from sparkdl._text import format_names
 from sparkdl.api.autoconfig.kinds import SHORT_LIST, choose_kind, explain_unusable
 from sparkdl.api.autoconfig.profile import ColumnProfile
@@ -134,6 +136,8 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
     # Beside a flat array, ids that repeat are features, as in a table of ratings.
     has_nested = any(column.lists and column.lists.depth > 1 for column in columns)
     keys = {column.name for column in columns if column.is_key and (has_nested or _names_rows(column))}
+    if has_nested and len(columns) == 2:  # a key repeats if the rows do, or if a subject has several recordings
+        keys |= {column.name for column in columns if pa.types.is_integer(column.type) or column.kind == "category"}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
     if given.takes_images and images:
         reason = f"{given.network or given.task or 'the network'} reads only images"
@@ -191,7 +195,7 @@ def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:
 
 
 def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: DataConfig, given: Selection) -> None:
-    """Raise DataError if the features can teach nothing, and ConfigError if the user's network cannot read them."""
+    """Raise DataError if the features are only keys or file names, and ConfigError if the network cannot read them."""
     source = data.train or "The data"
     used = [column for column in columns if column.name in features]
     if not used:

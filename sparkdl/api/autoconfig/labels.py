@@ -62,7 +62,7 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
 
 
 def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:
-    """Return whether lists are sets of varying size, of integers that recur. Sequences of tokens repeat some."""
+    """Return whether integer lists look like tags: varying lengths, no repeat within a list, and a small vocabulary."""
     lists = {tuple(label) for label in labels if label}
     values = [value for items in lists for value in items]
     are_sets = all(len(set(items)) == len(items) for items in lists)

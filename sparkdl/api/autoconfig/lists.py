@@ -1,4 +1,4 @@
-"""Telling arrays, recordings and tokens apart, in a sample of a column of lists."""
+"""Classification of a sampled list column as fixed-size arrays, time series or token sequences."""
 
 from __future__ import annotations
 

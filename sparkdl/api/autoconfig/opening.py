@@ -1,4 +1,4 @@
-"""Opening what the user passes as data, so that only a table, files or a Spark DataFrame remain."""
+"""Conversion of the `data` argument of `fit` to an Arrow table, a `FileDataset` or a Spark DataFrame."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class OpenedRows(NamedTuple):
 
 
 def open_rows(data: Any, draft: DataSpec, features: Sequence[str], excluded: Sequence[str]) -> OpenedRows:
-    """Open a path, a frame, an RDD or arrays. `draft` names the label, and the columns of arrays."""
+    """Open a path, a frame, an RDD or arrays. `draft` is a provisional spec with the column names."""
     labels = draft.label_columns
     if isinstance(data, str | os.PathLike):
         files = open_file_dataset(data, expected_columns=labels, text_columns=draft.text)

@@ -1,4 +1,4 @@
-"""What the user has chosen about the columns and the network, and what therefore is not inferred."""
+"""The user's settings for the columns and the network, which take precedence over inferred ones."""
 
 from __future__ import annotations
 

@@ -225,7 +225,7 @@ def _add_tags(spec: DataSpec, labels: _Labels) -> DataSpec:
 
 
 def _detect_spaced_tags(spec: DataSpec, labels: set[str]) -> DataSpec:
-    """Set `spaced_tags` if the distinct strings suggest it, or else warn if only spaces could separate tags."""
+    """Return the spec with `spaced_tags` set if the labels look like space-separated tags. Warn if that is unclear."""
     if spec.spaced_tags is not None or choose_separator(labels):
         return spec
     if weigh_spaces(labels):

@@ -102,7 +102,7 @@ class FitPlan:
         return len(self.placement.parts)
 
     def with_workers(self, strategy: Strategy, placement: Placement) -> FitPlan:
-        """Return the plan with the strategy and the workers that the fit has ended on."""
+        """Return the plan with the fit's final strategy and worker count."""
         workers = len(placement.parts)
         decisions = [*self.decisions, Decision(RESIZED, {"strategy": strategy, "training.workers": workers})]
         arguments = self.arguments

@@ -143,7 +143,7 @@ def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Ro
 
 
 def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
-    """Add the range of deep pixels and the meaning of palettes, from rows of an image and possibly a mask."""
+    """Return the spec with `pixel_range` and `palette` inferred from sampled rows of an image and an optional mask."""
     if spec.pixel_range is None and (span := choose_pixel_range(_read_files(rows, 0, read_deep_pixels))):
         log.info("the images have more than 8 bits, and are scaled from %g to %g. See data.pixel_range", *span)
         spec = add_guesses(spec, pixel_range=span)

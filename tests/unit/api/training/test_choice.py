@@ -81,10 +81,11 @@ def test_each_rule_leaves_out_its_column_with_a_warning(reason, caplog):
     "keys",
     [
         {"user_id": [i // 3 for i in IDS]},
+        {"user": [i // 2 for i in IDS]},
         {"recording": [f"r{i}" for i in IDS]},
         {"subject": [i // 6 for i in IDS], "trial": [i % 6 for i in IDS]},
     ],
-    ids=["named", "distinct", "combined"],
+    ids=["named", "repeated", "distinct", "combined"],
 )
 def test_an_array_beside_its_key_is_the_feature(keys):
     is_distinct = "recording" in keys
