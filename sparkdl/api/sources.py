@@ -63,14 +63,15 @@ def supervise(data: object) -> Iterator[StopRequest]:
         with use_stop_request() as request:
             yield request
         return
-    _require_batch(data)
+    require_batch(data)
     from sparkdl.spark.supervision import supervise_session
 
     with supervise_session(data.sparkSession) as request, name_memory_limit(data.sparkSession):
         yield request
 
 
-def _require_batch(data: object) -> None:
+def require_batch(data: object) -> None:
+    """Raise DataError for a streaming DataFrame."""
     if is_spark_frame(data) and data.isStreaming:
         raise DataError(
             "Training and evaluation need a batch DataFrame; got a streaming one. Read the data with spark.read, or "
@@ -202,8 +203,8 @@ class _SparkSource:
     def __init__(
         self, data: DataFrame, valid: Any, spec: DataSpec, info: DataInfo | None, fitted: dict[str, Any]
     ) -> None:
-        _require_batch(data)
-        _require_batch(valid)
+        require_batch(data)
+        require_batch(valid)
         if info is not None:
             check_ml_attributes(data, info, spec.required_columns)
         self.rows = data

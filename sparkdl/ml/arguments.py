@@ -18,7 +18,7 @@ from sparkdl.api.autoconfig.inference import infer_network
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.autoconfig.targets import resolve_mask_target
 from sparkdl.api.frames import convert_frame, is_rdd
-from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame
+from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame, require_batch
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.columns import scales_arrays
@@ -84,6 +84,7 @@ def convert_dataset(dataset: Any, params: Params | None = None) -> DataFrame:
 
 def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
     """Build the keyword arguments of `fit`. `initialModel` is handled by `initial_model_as_path`."""
+    require_batch(df)
     values = {
         name: build_param_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()
     }
