@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
+    from sparkdl.apps.text.hub_models import from_pretrained
     from sparkdl.data import DataSpec
     from sparkdl.planner import plan
     from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
@@ -39,6 +40,7 @@ __all__ = [
     "__version__",
     "backtest",
     "fit",
+    "from_pretrained",
     "get_partial_result",
     "load",
     "plan",
@@ -58,6 +60,7 @@ _HOMES = {
     "Training": "sparkdl.train",
     "backtest": "sparkdl.apps.forecasting.backtest",
     "fit": "sparkdl.api",
+    "from_pretrained": "sparkdl.apps.text.hub_models",
     "get_partial_result": "sparkdl.train.interrupt",
     "load": "sparkdl.api",
     "plan": "sparkdl.planner",

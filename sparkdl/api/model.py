@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-REPR_METRICS = ("accuracy", "auc")  # beside the task's primary metric
+REPR_METRICS = ("entity_f1", "accuracy", "auc")  # beside the task's primary metric
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -156,6 +156,8 @@ class TrainedModel:
             Labels of shape (N,), with the type they had in training. Invalid rows that the model skips are None. For a
                 multi-label model, each entry is a list of the labels with a probability above 0.5. An anomaly detector
                 gives True for the rows whose score exceeds `threshold`, and a segmentation model masks (N, H, W).
+                A tagger gives a list of tags for a list of words or steps. For a string it gives a list of entities,
+                each a dict with "label", "start", "end", "text" and "score".
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
@@ -166,7 +168,7 @@ class TrainedModel:
             >>> model.predict_labels([[1.0], [-1.0]]).tolist()
             ['right', 'left']
         """
-        if self.data.spec.has_masks:  # the probabilities of all pixels need not fit in memory
+        if self.data.spec.label_position:  # the probabilities of all positions need not fit in memory
             return self._scorer.predict_labels(convert_prediction_input(x, self.data))
         return self._scorer.decode_labels(self.predict(x))
 
@@ -313,6 +315,7 @@ class TrainedModel:
         target: Label | None = None,
         permutations: int = PERMUTATIONS,
         flag: str = "is_anomaly",
+        spans: str = "spans",
     ) -> DataFrame:
         """Add prediction columns to a Spark DataFrame or an RDD. An output with an empty name is omitted.
 
@@ -333,6 +336,7 @@ class TrainedModel:
             permutations: Number of feature orders that attributions average. See `explain`.
             flag: Name of the column that is true above `threshold`, if the model has one. If `df` has a column of the
                 default name, the name gets `prediction` as a prefix.
+            spans: Name of the column for a pretrained tagger's entities, with the fields of `predict_labels`.
 
         Returns:
             `df` as a DataFrame with the new columns, which are null for skipped rows (see `with_invalid_rows_allowed`).
@@ -356,7 +360,7 @@ class TrainedModel:
 
         outputs = OutputColumns(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
         explainer = Explainer.create(self._scorer, baseline, target, permutations) if attributions else None
-        outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer, flag=flag)
+        outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer, flag=flag, spans=spans)
         return transform(df, replace(self._scorer, outputs=outputs.avoid_flag_clash(df.columns)))
 
     def forecast(
@@ -539,12 +543,31 @@ class TrainedModel:
             column: Name of the column. It is optional if only one column has an encoder.
 
         Returns:
-            The encoder. LoRA adapters are merged into its weights.
+            The encoder, without the model's head. LoRA adapters are merged into its weights.
 
         Raises:
             ConfigError: If the column has no pretrained encoder.
         """
-        return embeddings.get_encoder(self._scorer, column)
+        encoder = embeddings.get_encoder(self._scorer, column)
+        if encoder.head:
+            log.warning("the encoder lacks the head that predicts %r. save_pretrained keeps it", self.data.spec.label)
+        return encoder.remove_head()
+
+    def save_pretrained(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+        """Write a fine-tuned pretrained model with its head, as a folder that transformers' `pipeline` loads.
+
+        The folder also has the class names, and the tokenizer or the image processor. LoRA adapters are merged.
+
+        Args:
+            path: Local path or URL of the folder.
+            overwrite: Replace an existing exported model, once the new one is completely written.
+
+        Raises:
+            ConfigError: If the network is not a pretrained model, or the path exists and may not be replaced.
+        """
+        from sparkdl.apps.text.hub_models import save_pretrained
+
+        save_pretrained(self, path, overwrite)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.
@@ -555,7 +578,8 @@ class TrainedModel:
             spark.sql("SELECT id, income(age, education), income(struct(*)) FROM people")
 
         Args:
-            *outputs: Any of "prediction" (the default), "probability", "raw", "flag" and "unseen". See `transform`.
+            *outputs: Any of "prediction" (the default), "probability", "raw", "flag", "spans" and "unseen". See
+                `transform`.
 
         Returns:
             A UDF that gives the requested output, or a struct of several. Probabilities and logits are arrays.

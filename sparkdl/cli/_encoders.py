@@ -10,6 +10,7 @@ from pathlib import Path
 from sparkdl._compat import upgrade_keys
 from sparkdl.api.autoconfig.kinds import DEFAULT_ENCODER
 from sparkdl.cli._image_columns import reads_image_folder
+from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.config.load import apply_override, parse_file
 from sparkdl.errors import ConfigError, MissingDependencyError
 from sparkdl.pretrained.loading import load_from_source
@@ -53,6 +54,9 @@ def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None]]:
     columns = table["data"].get("columns") if isinstance(table.get("data"), dict) else None
     kinds = [kind for kind in columns.values() if isinstance(kind, dict)] if isinstance(columns, dict) else []
     named = [(str(kind["encoder"]), str(kind.get("revision", "")) or None) for kind in kinds if kind.get("encoder")]
+    model = table["model"] if isinstance(table.get("model"), dict) else {"name": table.get("model", DEFAULT)}
+    if names_pretrained_model(str(model.get("name", DEFAULT))):
+        return [(str(model["name"]), str(model.get("revision", "")) or None)]
     if not named and reads_image_folder(job) and "image" not in table["data"]:
         return [(DEFAULT_ENCODER, None)]
     return list(dict.fromkeys(named))

@@ -13,7 +13,7 @@ from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import FileDataset, open_file_dataset
-from sparkdl.data.spec import SEGMENTATION
+from sparkdl.data.spec import SEGMENTATION, TAGGING
 from sparkdl.defaults.columns import may_read_contents
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
     )
     parser.add_argument(
         "--task",
-        choices=("classification", "regression", "multilabel", SEGMENTATION, *UNLABELED_TASKS),
+        choices=("classification", "regression", "multilabel", SEGMENTATION, TAGGING, *UNLABELED_TASKS),
         help=f"default: inferred from the label; {', '.join(UNLABELED_TASKS)} need no label",
     )
     add_reader_options(parser)

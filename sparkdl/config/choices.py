@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import Annotated, Any, get_type_hints
+from typing import Annotated, Any, Literal, get_type_hints
 
-from sparkdl._text import find_closest_choice, match_name
+from sparkdl._text import find_closest_choice, match_name, suggest_name
 from sparkdl._typing import Shape
 from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema, describe_type, list_config_keys
 from sparkdl.comm.compress import COMPRESSORS, Compressor
@@ -39,6 +40,10 @@ MODULE_FACTORY_RULE = (
     "A PyTorch module is built before the data are read, so its factory cannot take their shape. Annotate the "
     "function with -> torch.nn.Module, and give its arguments defaults."
 )
+PRETRAINED_HINT = (
+    'the Hugging Face name of a pretrained model as the network, such as "timm/resnet18.a1_in1k", or as the encoder of '
+    "a column in data.columns"
+)
 WARM_UP = {"warmup_steps": "steps", "warmup_epochs": "epochs"}
 CALLBACKS = {
     "early_stopping": EarlyStopping,
@@ -51,12 +56,25 @@ NETWORKS = LazyRegistry[Callable[..., Any]](
 )
 
 
+def names_pretrained_model(name: str | None) -> bool:
+    """Return whether a network's name is a folder or a model on the Hub, and no zoo name or its misspelling."""
+    if name is None or match_name(name, NETWORKS) in NETWORKS:
+        return False
+    return "/" in name or os.path.isdir(name) or ("-" in name and suggest_name(name, NETWORKS, cutoff=0.7) is None)
+
+
+def describe_pretrained(
+    *, tune: Literal["full", "lora"] = "full", revision: str = "", max_length: int = 0, size: int = 0
+) -> None:
+    """Declare the keys under [model] of a pretrained model. They are arguments of `data.Text` and `data.Image`."""
+
+
 @dataclass(frozen=True)
 class ModelConfig:
     """The [model] section. Exactly one of `name`, `function` and `layers` defines the network.
 
     Args:
-        name: Name of a model in `sparkdl.nn.zoo`.
+        name: Name of a model in `sparkdl.nn.zoo`, or the Hugging Face name or the folder of a pretrained model.
         function: A builder function as "module:function". It receives `in_shape` and `classes` if it has parameters
             with those names. It may also be a PyTorch module class, or a function that returns such a module.
         layers: Layers of a sequential network.
@@ -192,7 +210,7 @@ def _parse_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
         return ModelConfig(**fields)
     if form == "name":
         fields["name"] = match_name(fields["name"], NETWORKS)
-        if fields["name"] not in NETWORKS:
+        if fields["name"] not in NETWORKS and not names_pretrained_model(fields["name"]):
             raise where.locate_child("name").build_choice_error(NETWORKS, fields["name"])
     builder = find_model_builder(ModelConfig(**fields), where)
     known = [key for key in rest if _accepts_keyword(builder, key)]
@@ -215,6 +233,8 @@ def _convert_network_builder_arguments(
         if n not in INFERRED_ARGUMENTS and p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)
     }
     for name in table:
+        if name == "pretrained" and not _accepts_keyword(builder, name):
+            raise where.locate_child(name).error(f"is no argument of this network. Write {PRETRAINED_HINT}.")
         if not _accepts_keyword(builder, name) or name in INFERRED_ARGUMENTS:
             raise where.build_unknown_key_error(name, (*named, *TRANSFER_KEYS))
     for name, parameter in named.items():
@@ -246,7 +266,7 @@ def _serialize_model_section(model: ModelConfig) -> dict[str, Any]:
 def find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
     """Return the function that `model.name` or `model.function` selects."""
     return (
-        NETWORKS[model.name]
+        NETWORKS.get(model.name, describe_pretrained)
         if model.name
         else import_allowed_function(model.function or "", where.locate_child("function"))
     )

@@ -18,6 +18,7 @@ from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec, spec_from_json, spec_to_json
 from sparkdl.data.stats.input_profile import InputProfile
 from sparkdl.data.stats.label_stats import LabelSummary
+from sparkdl.data.step_labels import encode_step_labels
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -46,7 +47,7 @@ class DataInfo:
         labels: Class labels, or None for regression.
         checksum: Sums of the training and validation row hashes, independent of row order. Empty in the oldest models.
         target_scale: Means and standard deviations of the targets, if the network predicts standardized values.
-        class_counts: Number of training rows with positive weight in each class, or of their pixels for masks.
+        class_counts: Number of training rows with positive weight in each class, or of their pixels or steps.
         refused: Summary of the invalid rows that were skipped.
         csv: Reader options that the user set for the CSV or JSON training files.
         detected: Separator and value formats detected in those files, or else the number format of text labels.
@@ -166,7 +167,10 @@ class DataInfo:
         return {name: kind.with_format(formats[name]) if name in formats else kind for name, kind in kinds.items()}
 
     def encode_stored_labels(self, stored: Array) -> Array:
-        """Convert the labels of a fit's shards to int64 class indices or float64 targets. Ignored pixels get -1."""
+        """Convert the labels of a fit's shards to int64 class indices or float64 targets. Ignored positions get -1."""
+        if self.labels is not None and self.spec.has_steps:
+            width = self.shape[0] if self.spec.pad else self.target_shape[0]
+            return encode_step_labels(stored, self.labels, width, pads_start=self.spec.pad)
         if self.labels is not None and stored.ndim > 1:
             return np.where(stored == self.spec.unlabelled, -1, self.labels.encode(stored, unknown=-1))
         return stored.astype(np.float64, copy=False) if self.labels is None else self.labels.encode(stored)

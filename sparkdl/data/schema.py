@@ -57,7 +57,7 @@ class StorageField:
     Attributes:
         columns: Source columns.
         kind: "scalars", "list", "vector", "binary" or "image" for arrays, "table" for tabular features, and "bool",
-            "int", "float" or "string" for scalar labels. "mask" is a label with one class per pixel.
+            "int", "float" or "string" for scalar labels. "mask" and "steps" are labels with a class per position.
         dtype: Storage dtype. Scalars of mixed types list one per column, as in "int32,float32".
         shape: Shape of one sample, or None until a row has been seen.
         depth: Nesting depth of a list column.
@@ -402,6 +402,11 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in names]
     if spec.has_masks:
         return _choose_mask_storage(spec, kinds[0], schema)
+    if spec.has_steps:
+        element = get_logical_type(kinds[0].value_type) if is_list(kinds[0]) else pa.binary()
+        if not (is_text(element) or is_number(element) or pa.types.is_null(element)):
+            raise _build_type_error(names[0], schema, "tagging needs a list of classes", "Split or cast the column.")
+        return StorageField(names, "steps", "str", (spec._label_length or 1,))
     if spec.tags:
         accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (fits_int64, "integers")
         has_lists = is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())
@@ -446,6 +451,7 @@ def _choose_single_label_storage(name: str, target_kind: str, training_dtype: st
             remedy = "If it is one-hot, pass the class index instead, such as the input of OneHotEncoder."
         if is_list(kind):
             remedy += ' For array targets, use a regression loss, such as "mse".'
+            remedy += ' For one class per step, set the task "tagging".'
         raise _build_type_error(name, schema, "a class label must be a number, a boolean or a string", remedy)
     if pa.types.is_boolean(kind):
         return StorageField((name,), "bool", "int64")

@@ -29,6 +29,7 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
+TAGGING = "tagging"  # the task whose labels are lists, with one class per step
 SCALING = ("scale", "standardize", "mean", "std")
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
@@ -109,9 +110,9 @@ class DataSpec:
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags.
         spaced_tags: Whether spaces separate the tags in a string without "|", ";" or ",". By default, `fit` detects it.
-        task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "text_pairs",
-            "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It selects the default loss. The
-            first two yield to the task that a loss implies.
+        task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "tagging",
+            "text_pairs", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It selects the default
+            loss. The first two yield to the task that a loss implies.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -164,7 +165,7 @@ class DataSpec:
         target_center: Center of each target for `nn.AsinhScaled`. By default `fit` decides whether to use that
             transform. With it, `target_mean` and `target_std` describe the transformed targets.
         target_width: Width of the transform's linear range for each target. Required with `target_center`.
-        unlabelled: Label value that marks rows, or pixels of a mask, to ignore.
+        unlabelled: Label value that marks rows, pixels of a mask or steps of a sequence to ignore.
         min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows are
             treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10.
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
@@ -370,7 +371,7 @@ class DataSpec:
     @property
     def pads_labels(self) -> bool:
         """Whether the label column holds lists of varying length, which are padded with -100."""
-        return self._label_length is not None
+        return self._label_length is not None or self.has_steps
 
     def pad_labels(self, length: int) -> DataSpec:
         """Return a copy whose lists of labels may vary in length.
@@ -387,6 +388,16 @@ class DataSpec:
     def has_masks(self) -> bool:
         """Whether the label has one class per pixel."""
         return self.task_name == SEGMENTATION
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether the label is a list with one class per word or time step."""
+        return self.task_name == TAGGING
+
+    @property
+    def label_position(self) -> str:
+        """What has a class if a row has many: "pixel" or "step". Empty for other labels."""
+        return {SEGMENTATION: "pixel", TAGGING: "step"}.get(self.task_name or "", "")
 
     @property
     def crop_area(self) -> float | None:

@@ -242,7 +242,7 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
         scored = super()._transform(dataset)
         name = self.getPredictionCol()
         is_index = not self._has_numeric_labels or self.labels == tuple(range(self.numClasses))
-        if not name or self.trained.targets or self.trained.data.spec.has_masks or not is_index:
+        if not name or self.trained.targets or self.trained.data.spec.label_position or not is_index:
             return scored
         # IndexToString reads the names.
         values: Any = (
@@ -267,7 +267,7 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
             self._get_thresholds(),
             indexed=not self._has_numeric_labels,
             label="" if self._has_numeric_labels else self.getPredictedLabelCol(),
-            index_by_label=self.labels != self._classes and not self.trained.data.spec.has_masks,
+            index_by_label=self.labels != self._classes and not self.trained.data.spec.label_position,
             top_k=self.getTopK(),
             top_labels="topLabels",
             top_probabilities="topProbabilities",

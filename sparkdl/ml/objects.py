@@ -14,7 +14,7 @@ from sparkdl.api.training.settings import resolve_component
 from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import NETWORKS
+from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
@@ -126,6 +126,8 @@ def _parse_network_param(value: Any, location: ConfigLocation) -> Any:
     reject_keras_model(value)
     if hasattr(value, "to_layer"):  # an `ImportedNetwork`
         return value.to_layer()
+    if isinstance(value, str) and names_pretrained_model(value):
+        return value
     if isinstance(value, str) and ":" not in value:
         value = match_name(value, NETWORKS)
         if value not in NETWORKS:

@@ -87,6 +87,7 @@ from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
 from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
 from sparkdl.nn.layers.tabular import TableEmbedding
+from sparkdl.nn.layers.text_readers import PairEncoder, WordEncoder
 from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
 from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.layout import Layout, ParameterSegment
@@ -97,7 +98,7 @@ from sparkdl.nn.losses.function import FunctionLoss
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
-from sparkdl.nn.losses.pixels import PerPixel
+from sparkdl.nn.losses.pixels import PerPixel, PerStep
 from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
 from sparkdl.nn.losses.sampled_softmax import SampledSoftmax
 from sparkdl.nn.losses.standardized import (
@@ -215,11 +216,13 @@ __all__ = [
     "PReLU",
     "Pad",
     "PadChannels",
+    "PairEncoder",
     "ParamSpec",
     "Parameter",
     "ParameterSegment",
     "Params",
     "PerPixel",
+    "PerStep",
     "Permute",
     "Poisson",
     "PositionalEncoding",
@@ -255,6 +258,7 @@ __all__ = [
     "UpSample2D",
     "VisionTransformer",
     "WeightLoadReport",
+    "WordEncoder",
     "ZeroPad2D",
     "Zeros",
     "adapt_to_target_scale",

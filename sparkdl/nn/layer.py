@@ -305,6 +305,13 @@ class Layer(ABC):
     reads_raw_inputs: ClassVar[bool] = False  # whether a fit must not embed the columns for it
     has_varying_outputs: ClassVar[bool] = False  # whether axis 1 of the output is as long as the batch's longest row
 
+    def measure_outputs(self, x: Array) -> Array:
+        """Return the length (N,) of each row's output, if the layer `has_varying_outputs`.
+
+        :meta private:
+        """
+        raise NotImplementedError
+
     def list_constant_names(self) -> list[str]:
         """Name the entries of the parameter vector that never change, which a fit should freeze.
 

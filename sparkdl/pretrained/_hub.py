@@ -13,7 +13,7 @@ from urllib.parse import quote
 from sparkdl.errors import ConfigError
 from sparkdl.pretrained._extra import import_optional_module
 
-TIMEOUT_S = 30
+TIMEOUT_S = 10
 FIRST_FILE = "config.json"
 CACHE_ERRORS = (errno.EACCES, errno.EROFS, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
 

@@ -11,6 +11,7 @@ import re
 from typing import Any
 
 from sparkdl.errors import InvalidValueError
+from sparkdl.nn import ImageEncoder
 from sparkdl.pretrained.images import UNCROPPED_SIZE, ImageProcessor
 
 Options = dict[str, Any]
@@ -77,6 +78,17 @@ def read_image_settings(
     mean = _read_channels(options, "image_mean") if options["do_normalize"] else [0.0] * 3
     std = _read_channels(options, "image_std") if options["do_normalize"] else [1.0] * 3
     return processor, tuple(value / scale for value in mean), tuple(value / scale for value in std)
+
+
+def describe_stretching(processor: ImageProcessor, net: ImageEncoder) -> Options:
+    """Return a preprocessor_config.json that stretches images to the network's size, and standardizes them."""
+    return {
+        "image_processor_type": "ViTImageProcessor",
+        "size": {"height": processor.size, "width": processor.size},
+        "resample": processor.resample,
+        "image_mean": [value / 255 for value in net.mean],
+        "image_std": [value / 255 for value in net.std],
+    }
 
 
 def _build_processor(family: str, options: Options) -> ImageProcessor:

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 from safetensors.numpy import save
@@ -24,6 +24,8 @@ from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransfor
 from sparkdl.nn.transforms.quantize import quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.packed_weights import PackedWeights
+from sparkdl.pretrained import heads
+from sparkdl.pretrained._image_config import PREPROCESSOR, describe_stretching
 from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
@@ -60,6 +62,8 @@ class Encoder:
         weights: The network's parameters by name. Change them only through `with_weights`.
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
         precision: The precision of the matrix products. A model sets that of its encoders.
+        head: "texts", "words" or "images" if the network is transformers' classifier of those without its last layer.
+        output_layer: That last layer, if the checkpoint has one. It is not stored.
     """
 
     name: str
@@ -70,6 +74,8 @@ class Encoder:
     weights: Mapping[str, Any] = field(default_factory=dict, repr=False)
     pooler: Mapping[str, Array] = field(default_factory=dict, repr=False)
     precision: Precision = field(default="float32", kw_only=True, repr=False)
+    head: str = field(default="", kw_only=True, repr=False)
+    output_layer: heads.OutputLayer | None = field(default=None, kw_only=True, repr=False)
 
     @property
     def modality(self) -> Literal["text", "image"]:
@@ -85,14 +91,14 @@ class Encoder:
     @property
     def dim(self) -> int:
         """Length of an embedding."""
-        return self.net.out_shape(self.in_shape)[0]
+        return self.net.out_shape(self.in_shape)[-1]
 
     @property
     def tensor_mappings(self) -> list[TensorMapping]:
         """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
         config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
         _, mappings = ARCHITECTURES[config["model_type"]].build(config)
-        _, head = build_head(self.configs)
+        head = heads.map_hidden_layer(heads.get_layout(config, self.head)) if self.head else build_head(self.configs)[1]
         return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in (*mappings, *head)]
 
     @cached_property
@@ -194,12 +200,34 @@ class Encoder:
 
         A fine-tuned model stores this small copy, because the weights are already among the model's parameters.
         """
-        return replace(self, weights={})
+        return replace(self, weights={}, output_layer=None)
+
+    def warn_of_dropped_head(self) -> None:
+        """Warn if the checkpoint has a classifier's head that this encoder leaves out.
+
+        :meta private:
+        """
+        if (dropped := heads.find_head(self.configs[CONFIG])) not in (None, self.head):
+            log.warning(
+                "%s is loaded without its head, which classifies %s. sparkdl.from_pretrained keeps the head",
+                self.name,
+                dropped,
+            )
+
+    def remove_head(self) -> Encoder:
+        """Return the encoder of a classifier as `load` gives it, with mean pooling for texts.
+
+        :meta private:
+        """
+        body, _ = ARCHITECTURES[self.configs[CONFIG]["model_type"]].build(self.configs[CONFIG])
+        net: Any = replace(self.net, body=body) if isinstance(self.net, ImageEncoder) else body
+        return replace(self, net=net, head="") if self.head else self
 
     def export(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Write a folder that `transformers.AutoModel.from_pretrained` and `sparkdl.pretrained.load` can read.
 
-        sentence-transformers reads a text encoder too, with its pooling, Dense modules and prompt.
+        sentence-transformers reads a text encoder too, with its pooling, Dense modules and prompt. The folder has no
+        classifier's head; `TrainedModel.save_pretrained` writes one.
 
         Args:
             path: Local path or URL of the folder.
@@ -208,21 +236,36 @@ class Encoder:
         Raises:
             ConfigError: If the path exists and `overwrite` is false, or it holds something other than a model.
         """
-        path = os.fspath(path)
+        config = self.configs[CONFIG]
+        tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
+        names = {"architectures": [ARCHITECTURES[config["model_type"]].model_class]}
+        self._publish(os.fspath(path), {**config, **names}, tensors, overwrite)
+
+    def export_with_head(self, path: str | os.PathLike[str], output: heads.OutputLayer, overwrite: bool) -> None:
+        """Write the classifier that consists of this encoder and an output layer.
+
+        :meta private:
+        """
+        config = self.configs[CONFIG]
+        body = to_transformers(self._dequantize_weights(), self.tensor_mappings)
+        body |= {name: value for name, value in self.pooler.items() if not name.startswith("pooler.")}
+        tensors = heads.name_tensors(config, self.head, body, output)
+        self._publish(os.fspath(path), heads.describe_head(config, self.head, output), tensors, overwrite)
+
+    def _publish(self, path: str, config: Mapping[str, Any], tensors: Mapping[str, Array], overwrite: bool) -> None:
         files = open_session_filesystem(path) if is_remote(path) else LocalFiles()
         if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
             raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
         Location(files, path).require_replaceable()
-        config = {key: value for key, value in self.configs[CONFIG].items() if key not in ("dtype", "torch_dtype")}
-        config["architectures"] = [ARCHITECTURES[config["model_type"]].model_class]
-        configs = {**self.configs, CONFIG: config}
+        configs = {**self.configs, CONFIG: {key: config[key] for key in config if key not in ("dtype", "torch_dtype")}}
         if isinstance(self.processor, Tokenizer):  # a stored encoder may have been trained without these options
             applied = {key: getattr(self.processor, key) for key in ("truncation_side", "split_special_tokens")}
             configs[TOKENIZER_CONFIG] = configs[TOKENIZER_CONFIG] | applied
+        elif self.head and self.processor.shorter_side is None:  # a regression never crops
+            configs[PREPROCESSOR] = describe_stretching(self.processor, cast(ImageEncoder, self.net))
         contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
         if isinstance(self.processor, Tokenizer):
             contents["tokenizer.json"] = self.processor.definition.encode()
-        tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
         for folder in set(map(_get_folder, tensors)):
             own = {name.removeprefix(folder): value for name, value in tensors.items() if _get_folder(name) == folder}
             contents[folder + WEIGHTS] = save(own, metadata={"format": "pt"})
@@ -232,6 +275,7 @@ class Encoder:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""
         record = {"format_version": FORMAT_VERSION, "name": self.name, "revision": self.revision}
         record |= {"net": nn.encode(self.net), "processor": describe_processor(self.processor), "configs": self.configs}
+        record |= {"head": self.head} if self.head else {}
         tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
         for name, value in self.weights.items():
             if isinstance(value, Int8Matrix):
@@ -265,7 +309,8 @@ class Encoder:
                 for name, scale in select_and_strip_prefix("scales/", tensors).items()
             }
             pooler = select_and_strip_prefix("pooler/", tensors)
-            return cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
+            encoder = cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
+            return replace(encoder, head=record.get("head", ""))
         except (ValueError, KeyError, TypeError) as e:
             raise ModelFormatError(f"The stored encoder is damaged: {type(e).__name__}: {e}") from e
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
-from sparkdl.pretrained import _dinov2, _sentence_config, timm
+from sparkdl.pretrained import _dinov2, _sentence_config, heads, timm
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
 from sparkdl.pretrained.architectures import ARCHITECTURES
@@ -31,7 +34,8 @@ def load(
 ) -> Encoder:
     """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, MPNet, ResNet, ViT or DINOv2 model as an encoder.
 
-    Only JSON, vocabulary and safetensors files are read. No code of the model is run.
+    Only JSON, vocabulary and safetensors files are read. No code of the model is run. A classifier loses its head, with
+    a warning; `sparkdl.from_pretrained` keeps the head.
 
     Args:
         name: A local folder, the URL of a folder such as "hdfs:///models/minilm", or a name on the Hugging Face Hub
@@ -49,15 +53,44 @@ def load(
         ConfigError: If the model is unknown, unsupported or damaged, or cannot be downloaded.
         MissingDependencyError: If the `pretrained` extra is not installed.
     """
-    return load_from_source(ModelSource(os.fspath(name), revision), max_length, image_size, prompt)
+    encoder = load_from_source(ModelSource(os.fspath(name), revision), max_length, image_size, prompt)
+    encoder.warn_of_dropped_head()
+    return encoder
 
 
 def load_from_source(
-    source: ModelSource, max_length: int | None = None, image_size: int | None = None, prompt: str | None = None
+    source: ModelSource,
+    max_length: int | None = None,
+    image_size: int | None = None,
+    prompt: str | None = None,
+    *,
+    head: str = "",
 ) -> Encoder:
-    """Load the encoder whose files `source` provides. The options are those of `load`."""
+    """Load the encoder whose files `source` provides. `head` is that of `Encoder`, and the rest is as in `load`."""
+    with _explain_failure(source):
+        return _load_encoder(source, max_length, image_size, prompt, head)
+
+
+def read_model_config(name: str, revision: str = "") -> dict[str, Any]:
+    """Return a model's config.json. Raise ConfigError if the model is not found or its architecture is unsupported."""
+    source = ModelSource(name, revision or None)
+    with _explain_failure(source):
+        return dict(_read_config(source, None)[CONFIG])
+
+
+def read_modality(name: str, revision: str = "") -> str:
+    """Return what a model reads, "text" or "image". The Hub is asked once per process."""
+    read = read_model_config if os.path.isdir(name) else _read_cached_config
+    return ARCHITECTURES[read(name, revision)["model_type"]].modality
+
+
+_read_cached_config = functools.cache(read_model_config)
+
+
+@contextmanager
+def _explain_failure(source: ModelSource) -> Iterator[None]:
     try:
-        return _load_encoder(source, max_length, image_size, prompt)
+        yield
     except ConfigError:
         raise
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, OSError) as e:
@@ -65,23 +98,27 @@ def load_from_source(
         raise ConfigError(f"Cannot use the encoder {source.name!r}: {problem}.{source._describe_offline_gaps()}") from e
 
 
-def _load_encoder(source: ModelSource, max_length: int | None, image_size: int | None, prompt: str | None) -> Encoder:
+def _load_encoder(
+    source: ModelSource, max_length: int | None, image_size: int | None, prompt: str | None, head: str
+) -> Encoder:
     """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
     configs = _read_config(source, image_size)
     architecture = ARCHITECTURES[configs[CONFIG]["model_type"]]
     body, _ = architecture.build(configs[CONFIG])
+    if head:
+        body = heads.add_head(body, heads.get_layout(configs[CONFIG], head))
     text_options = {"max_length": max_length, "prompt": prompt}
     for option, value in ({"image_size": image_size} if architecture.modality == "text" else text_options).items():
         if value is not None:
             raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")
     if isinstance(body, TextEncoder):
-        encoder = _read_text_encoder(source, configs, body, max_length, prompt)
+        encoder = _read_text_encoder(source, configs, body, max_length, prompt, head)
     else:
         configs[PREPROCESSOR] = configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
         processor, mean, std = read_image_settings(configs[CONFIG], configs[PREPROCESSOR], image_size)
         image_net = ImageEncoder(body, processor.size, mean, std)
         image_net.out_shape((processor.size, processor.size, 3))  # checks the size
-        encoder = Encoder(source.name, "", image_net, processor, configs)
+        encoder = Encoder(source.name, "", image_net, processor, configs, head=head)
     tensors = {
         _normalize_tensor_name(name, architecture.prefix): value for name, value in source.read_weights().items()
     }
@@ -89,10 +126,11 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
         tensors |= {folder + name: value for name, value in source.read_weights(folder=folder).items()}
     if configs[CONFIG]["model_type"] == "dinov2":
         _dinov2.adapt_to_image_size(configs[CONFIG], tensors, encoder.in_shape[0])
+    output_layer = heads.read_output_layer(configs[CONFIG], head, tensors) if head else None
     weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
     pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", _dinov2.MASK_TOKEN))}
     source._warn_of_offline_gaps()
-    return replace(encoder, revision=source.revision, weights=weights, pooler=pooler)
+    return replace(encoder, revision=source.revision, weights=weights, pooler=pooler, output_layer=output_layer)
 
 
 def _normalize_tensor_name(name: str, prefix: str) -> str:
@@ -123,10 +161,15 @@ def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
 
 
 def _read_text_encoder(
-    source: ModelSource, configs: dict[str, Any], body: TextEncoder, max_length: int | None, prompt: str | None
+    source: ModelSource,
+    configs: dict[str, Any],
+    body: TextEncoder,
+    max_length: int | None,
+    prompt: str | None,
+    head: str,
 ) -> Encoder:
     """Build a text encoder without weights, and add the files of its tokenizer and pooling to `configs`."""
-    configs |= _sentence_config.read_configs(source)
+    configs |= {} if head else _sentence_config.read_configs(source)
     prompt = _sentence_config.choose_prompt(configs, prompt, body.width)
     tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length)
     tokenizer = replace(tokenizer, prompt=prompt)
@@ -135,8 +178,9 @@ def _read_text_encoder(
             f"the tokenizer has {size:,} tokens, but the model embeds only {body.vocabulary:,}. The tokenizer and the "
             "weights must come from the same model"
         )
-    net = replace(body, **_sentence_config.build_output_arguments(configs, tokenizer._count_prompt_tokens()))
-    return Encoder(source.name, "", net, tokenizer, configs)
+    if not head:
+        body = replace(body, **_sentence_config.build_output_arguments(configs, tokenizer._count_prompt_tokens()))
+    return Encoder(source.name, "", body, tokenizer, configs, head=head)
 
 
 def _read_tokenizer(source: ModelSource, configs: dict[str, Any], limit: int, max_length: int | None) -> Tokenizer:

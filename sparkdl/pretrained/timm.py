@@ -1,6 +1,6 @@
 """Translation of timm's ResNet checkpoints to the format of transformers.
 
-`DEFAULTS` and `REQUIRED` list the keys of `pretrained_cfg` that matter. The others describe the dropped classifier, the
+`DEFAULTS` and `REQUIRED` list the keys of `pretrained_cfg` that matter. The others describe the classifier, the
 origin of the weights, limits of other architectures, or the test-time size and crop, which timm uses only on request.
 """
 
@@ -56,6 +56,10 @@ def convert_config(
     model = {"model_type": "resnet", "layer_type": block, "depths": depths, "hidden_sizes": widths}
     stored = config.get("pretrained_cfg", config)  # early releases of timm wrote one flat table
     inputs = DEFAULTS | {key: value for key, value in stored.items() if value}
+    if config.get("num_classes", stored.get("num_classes")):
+        names = config.get("label_names") or ()
+        model["architectures"] = ["ResNetForImageClassification"]
+        model["id2label"] = names if isinstance(names, dict) else {str(i): name for i, name in enumerate(names)}
     return model | {"embedding_size": 64}, _convert_inputs(inputs, image_size)
 
 
@@ -87,10 +91,10 @@ def _convert_inputs(inputs: Mapping[str, Any], image_size: int | None) -> dict[s
 
 
 def convert_tensor_name(name: str) -> str:
-    """Return the transformers name of a timm tensor. Other names, such as the classifier's, are unchanged."""
+    """Return the transformers name of a timm tensor. Other names are unchanged."""
     match = re.fullmatch(r"(?:layer(\d)\.(\d+)\.)?(conv|bn|downsample\.)(\d)\.(\w+)", name)
     if match is None:
-        return name
+        return re.sub(r"^fc\.", "classifier.1.", name)
     stage, block, kind, number, tensor = match.groups()
     if stage is None:
         return f"embedder.embedder.{MODULES[kind]}.{tensor}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
 
@@ -42,6 +42,15 @@ class Tokens(NamedTuple):
         x = np.zeros((len(self.lengths), length or self.lengths.max(initial=1)), np.int32)
         x[np.arange(x.shape[1]) < self.lengths[:, None]] = self.ids
         return x
+
+
+class TokenizedWords(NamedTuple):
+    """A whole text with its token IDs plus one, and each word's first token (W,) and offsets (W, 2) in the text."""
+
+    text: str
+    ids: Array
+    first_tokens: Array
+    offsets: Array
 
 
 @dataclass(frozen=True)
@@ -123,6 +132,33 @@ class Tokenizer:
             truncated.append(len(text) > max_chars or bool(encoding.overflowing))
         return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
 
+    def split_words(self, value: str | Sequence[str | None]) -> TokenizedWords:
+        """Tokenize a list of words, which are joined by spaces, or a text, which is split as the model splits it.
+
+        :meta private:
+        """
+        text = value if isinstance(value, str) else " ".join(word or "" for word in value)
+        encoding = _build_tokenizer(self.definition, 0, "right", self.split_special_tokens).encode(text)
+        inner = np.array(encoding.offsets[1:-1], np.intp).reshape(-1, 2)  # without the special tokens
+        if isinstance(value, str):
+            bounds = np.flatnonzero(np.diff(encoding.word_ids[1:-1], prepend=-1, append=-1))
+            offsets = np.column_stack([inner[bounds[:-1], 0], inner[bounds[1:] - 1, 1]])
+            offsets[:, 0] = [end - len(text[start:end].lstrip()) for start, end in offsets]
+            is_word = offsets[:, 0] < offsets[:, 1]  # some tokenizers keep white space
+            return TokenizedWords(text, np.array(encoding.ids) + 1, 1 + bounds[:-1][is_word], offsets[is_word])
+        lengths = np.array([len(word or "") for word in value], np.intp)
+        ends = np.cumsum(lengths + 1) - 1
+        first_tokens = 1 + np.searchsorted(inner[:, 1], ends - lengths, side="right")
+        return TokenizedWords(text, np.array(encoding.ids) + 1, first_tokens, np.column_stack([ends - lengths, ends]))
+
+    def describe_pairs(self) -> tuple[int, bool]:
+        """Return the number of separators between two texts, and whether the second text has its own token type.
+
+        :meta private:
+        """
+        encoding = self._backend.encode("", "")
+        return len(encoding.ids) - 2, any(encoding.type_ids)
+
 
 def _parse_definition(definition: str) -> Any:
     library = import_optional_module("tokenizers")
@@ -136,6 +172,8 @@ def _parse_definition(definition: str) -> Any:
 def _build_tokenizer(definition: str, max_length: int, truncation_side: str, split_special_tokens: bool) -> Any:
     tokenizer = _parse_definition(definition)
     tokenizer.no_padding()
-    tokenizer.enable_truncation(max_length, direction=truncation_side)
+    tokenizer.no_truncation()
+    if max_length:
+        tokenizer.enable_truncation(max_length, direction=truncation_side)
     tokenizer.encode_special_tokens = split_special_tokens
     return tokenizer

@@ -71,6 +71,9 @@ class LoadedModel:
     def predict_for_log(self, query: Query) -> tuple[Any, Any]:
         """Return the result of `predict`, and that of `TrainedModel.predict` or a frame of forecasts or lists."""
         self._check_params(query.params)
+        if self.model.data.spec.has_steps:  # the log gets the tags, which only the rows can separate from padding
+            tags = self._score(query.rows, {})
+            return self._score(query.rows, query.params) if any(query.params.values()) else tags, tags
         values = self._score(query.rows, VALUES)
         if query.params.get("named"):
             return self._score(query.rows, query.params), values
@@ -84,7 +87,7 @@ class LoadedModel:
     def tabulate_logged(self, outputs: Sequence[Any]) -> dict[str, pa.Array]:
         """Convert the outputs from several calls of `select_logged` to the columns of a scored partition."""
         y = concatenate_padded(outputs, np.nan)
-        if y.dtype == object:  # the restored rows of an autoencoder
+        if y.dtype == object:  # tags, or the restored rows of an autoencoder
             return {"prediction": pa.array([to_text(row) for row in y.tolist()], pa.string())}
         if self.model.data.spec.has_masks:  # the probabilities of every pixel would fill the log
             y = self._scorer.decode_labels(y)

@@ -41,6 +41,7 @@ class OutputColumns:
         prediction_probability: Column for the probability of the predicted class. Classification only.
         class_probabilities: One column for the probability of each class or tag, in the model's order.
         flag: Column that is true for the rows above an anomaly detector's threshold.
+        spans: Column for the entities that a tagger finds in a text.
     """
 
     prediction: str = "prediction"
@@ -61,6 +62,7 @@ class OutputColumns:
     prediction_probability: str = ""
     class_probabilities: tuple[str, ...] = ()
     flag: str = "is_anomaly"
+    spans: str = "spans"
 
     @property
     def baseline(self) -> str:
@@ -91,6 +93,7 @@ class Decoder(ABC):
     """
 
     predicts_probabilities: ClassVar[bool] = False
+    reads_rows: ClassVar[bool] = False  # whether the scorer must call `for_rows`; not in the extension API
 
     shape: Shape
     _: KW_ONLY
@@ -140,6 +143,13 @@ class Decoder(ABC):
             DataError: By default, because real-valued predictions have no labels.
         """
         raise DataError("predict_labels requires a classifier; this model predicts values. Call predict instead.")
+
+    def for_rows(self, rows: pa.RecordBatch) -> Decoder:
+        """Return the decoder for the predictions of these input rows.
+
+        :meta private:
+        """
+        return self
 
     def convert_predictions(self, z: Array, y: Array) -> Array:
         """Compute the result of `TrainedModel.predict` from the network outputs z and the loss's predictions y."""

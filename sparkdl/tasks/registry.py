@@ -49,6 +49,7 @@ APPLICATIONS = (
     Application("anomaly", "sparkdl.apps.anomalies.task:ANOMALY", "anomaly", reads_unlabelled_rows=True),
     Application("autoencoder", "sparkdl.apps.anomalies.task:AUTOENCODER", "autoencoder", reads_unlabelled_rows=True),
     Application("segmentation", "sparkdl.apps.images.segmentation:SEGMENTATION"),
+    Application("tagging", "sparkdl.apps.tagging.task:TAGGING"),
     Application("reconstruction", "sparkdl.apps.anomalies.task:INPUT_REGRESSION"),
     Application(
         "text_pairs", "sparkdl.apps.text.pairs:TEXT_PAIRS", loss=InBatchContrastive, reads_unlabelled_rows=True

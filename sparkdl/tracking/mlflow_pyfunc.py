@@ -107,6 +107,8 @@ def build_signature(model: TrainedModel) -> Any:
     shape = Scorer(model.model, model.params, model.data)._decoder.shape
     for _ in shape[:-1] if model.classes or shape == (1,) else shape:
         prediction = types.Array(prediction)
+    if model.data.spec.has_steps:  # tags or entities, depending on the input
+        prediction = types.Array(types.AnyType())
     adapter = MlflowModel(model)
     response = adapter._task.list_response_types(prediction, types.AnyType())
     outputs = Schema([ColSpec(dtype, name) for name, dtype in response.items()])

@@ -83,6 +83,21 @@ def write_model(kind: str, folder: Path) -> tuple[Any, Any]:
     return model.base_model.eval(), processor
 
 
+def write_classifier(kind: str, head: str, labels: list[str], folder: Path) -> None:
+    """Save a random model with the head "Sequence", "Token" or "Image" for these labels."""
+    import torch
+    import transformers
+
+    config = write_model(kind, folder)[0].config
+    config.id2label = dict(enumerate(labels))
+    config.label2id = {label: i for i, label in enumerate(labels)}
+    model = getattr(transformers, f"AutoModelFor{head}Classification").from_config(config)
+    for tensor in model.state_dict().values():
+        if tensor.is_floating_point():
+            tensor += torch.randn_like(tensor) * (0.2 if tensor.ndim == 2 else 0.05)
+    model.save_pretrained(folder)
+
+
 def run_transformers(model: Any, processor: Any, values: list[Any], max_length: int = 32) -> Any:
     """Embed texts (padded, with mean pooling) or image files with transformers."""
     if isinstance(values[0], str):

@@ -16,6 +16,7 @@ HEAVY_PACKAGES = {
     "optuna",
     "playwright",
     "sentence_transformers",
+    "seqeval",
     "tensorboard",
     "tensorboardX",
     "timm",

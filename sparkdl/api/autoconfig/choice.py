@@ -9,13 +9,14 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.features import Kinds, select_features
+from sparkdl.api.autoconfig.kinds import DEFAULT_TAGGER
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
-from sparkdl.data.io.arrow import get_element_type
+from sparkdl.data.io.arrow import get_element_type, is_text
 from sparkdl.data.ml_attributes import MAX_ENTRIES
-from sparkdl.data.spec import SEGMENTATION
+from sparkdl.data.spec import SEGMENTATION, TAGGING
 from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.tasks import Task
 
@@ -72,6 +73,11 @@ class Situation(NamedTuple):
     door: Door
 
     @property
+    def holds_words(self) -> bool:
+        """Whether the feature holds strings or lists of them."""
+        return is_text(get_element_type(self.column.type))
+
+    @property
     def is_matrix(self) -> bool:
         """Whether the feature is a flat array that is narrow enough for a table."""
         column, kind, given, door = self
@@ -84,6 +90,8 @@ class Situation(NamedTuple):
 # The first rule that applies names the network, and gives the reason.
 NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
     ("unet", "the label holds masks", lambda s: s.given.task == SEGMENTATION),
+    (DEFAULT_TAGGER, "the label holds a tag per word", lambda s: s.given.task == TAGGING and s.holds_words),
+    ("lstm_classifier", "the label holds a class per step", lambda s: s.given.task == TAGGING),
     (DEFAULT, "data.columns is set", lambda s: s.given.has_columns),
     ("cnn", "data.image is set", lambda s: s.given.has_image_options),
     ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.door.follows_shape),
@@ -121,9 +129,11 @@ def choose(
     # Other networks take the columns as they are.
     if network in (DEFAULT, *TABLE_NETWORKS) and not given.has_image_options:
         options["columns"] = _select_declared(features)
-    if unlabeled is None and default != "unet":
+    if given.task == TAGGING:
+        options |= {"pad": situation.kind == "recording"}
+    elif unlabeled is None and default != "unet":
         options |= _choose_array_options(situation, network, default)
-    named = given.task if default == "unet" or unlabeled is not None else None
+    named = given.task if given.task in (SEGMENTATION, TAGGING) or unlabeled is not None else None
     return InferredConfig(
         data,
         features,

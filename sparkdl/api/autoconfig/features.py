@@ -142,7 +142,14 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
     if given.takes_images and images:
         reason = f"{given.network or given.task or 'the network'} reads only images"
         return None, {column.name: reason for column in columns if column.name not in images}
-    if given.network in SEQUENCE_NETWORKS and not given.shape:
+    if given.modality == "text" and not given.tagged:
+        texts = _find_texts(columns, str(given.network))
+        return None, {column.name: f"{given.network} reads only text" for column in columns if column.name not in texts}
+    main: str | None
+    if given.tagged:
+        main = given.tagged
+        reason = f"the label tags {main!r}"
+    elif given.network in SEQUENCE_NETWORKS and not given.shape:
         main = _find_sequences(columns, given.network)
         reason = f"{given.network} reads one sequence"
     elif given.takes_images and len(arrays := [column for column in columns if column.lists]) == 1:
@@ -184,6 +191,18 @@ def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | Non
             "or --features. For several such columns, use list_lstm or list_transformer."
         )
     return found[0]
+
+
+def _find_texts(columns: Sequence[ColumnProfile], network: str) -> list[str]:
+    """Return the one or two columns that a pretrained text model reads. Short texts look like categories."""
+    strings = [column for column in columns if is_text(column.type) and not column.is_row_id]
+    found = [c.name for c in strings if c.kind == "text" or c.longest_text > 2] or [c.name for c in strings]
+    if len(found) not in (1, 2):
+        raise ConfigError(
+            f"{network} reads one column of texts, or two for pairs; got {format_names(found) or 'none'}. Choose them "
+            "with features= or --features."
+        )
+    return found
 
 
 def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:

@@ -10,18 +10,19 @@ import pyarrow as pa
 from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.files import find_file_content
-from sparkdl.api.autoconfig.labels import infer_task
+from sparkdl.api.autoconfig.labels import find_tagged_column, infer_task
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.autoconfig.sampling import iterate_distinct_labels, list_leaves, read_sample, sample_and_profile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig
+from sparkdl.config.choices import names_pretrained_model
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spec import SEGMENTATION, DataSpec
+from sparkdl.data.spec import SEGMENTATION, TAGGING, DataSpec
 from sparkdl.errors import DataError
 from sparkdl.tasks import Task
 
@@ -52,8 +53,15 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         # Every release has read these, while Spark's reader missed the columns that a first file lacks.
         scalars = [column.name for column in columns if is_number(column.type) or is_text(column.type)]
         given = given._replace(earlier_features=[*given.earlier_features, *scalars])
+    if names_pretrained_model(given.network):
+        from sparkdl.pretrained.loading import read_modality
+
+        given = given._replace(modality=read_modality(str(given.network)))
+    if given.task in (None, "classification", TAGGING) and given.reads_contents and len(spec.label_columns) == 1:
+        tagged = find_tagged_column(sample, spec.label_name, names)
+        given = given._replace(task=TAGGING, tagged=tagged) if tagged else given
     task = None
-    if given.task != SEGMENTATION and given.unlabeled_task is None:
+    if given.task not in (SEGMENTATION, TAGGING) and given.unlabeled_task is None:
         task = _infer_task(rows, sample, spec, given.task)
     config = _report(choose(columns, task, data, given, door))
     profiles = {column.name: column for column in columns if column.name in config.features}

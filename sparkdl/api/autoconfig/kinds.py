@@ -14,6 +14,7 @@ from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.tasks import Task
 
 DEFAULT_ENCODER = "facebook/dinov2-small"
+DEFAULT_TAGGER = "sentence-transformers/all-MiniLM-L6-v2"
 SHORT_LIST = 200  # items that a table reads of any list
 MAX_TABLE_LIST = 5000
 LONG_ROW_RATIO = 10  # to the usual length, beyond which a list must not set the cost of all rows

@@ -7,14 +7,18 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from sparkdl.data import DataSpec
-from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.step_labels import measure_lists
 from sparkdl.data.text_labels import (
     COMBINATIONS_PER_TAG,
     Evidence,
     look_like_tag_lists,
+    repeat_items,
     split_numbers_and_words,
     weigh_spaces,
 )
@@ -24,6 +28,7 @@ from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 log = logging.getLogger(__name__)
 
 MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values is a regression target
+MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; the others are reported as invalid
 MAX_TEXT_LABELS = 10_000  # distinct strings that are inspected for numbers and lists of tags
 
 
@@ -59,6 +64,24 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     if is_regression:
         return REGRESSION
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
+
+
+def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str]) -> str | None:
+    """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
+
+    Lists of numbers with one length are left to regression, and lists that repeat no item to multi-label tasks.
+    """
+    labels = decode_arrow_encodings(sample[label].combine_chunks())
+    if not is_list(labels.type) or not (is_text(labels.type.value_type) or fits_int64(labels.type.value_type)):
+        return None
+    lengths = measure_lists(labels)
+    lists = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in names}
+    aligned = [n for n in names if is_list(lists[n].type) and np.mean(measure_lists(lists[n]) == lengths) > MOST_ROWS]
+    words = [name for name in aligned if is_text(lists[name].type.value_type)]
+    is_discrete = words or is_text(labels.type.value_type) or len(set(lengths)) > 1
+    if not (aligned and is_discrete and repeat_items([items for items in labels.to_pylist() if items])):
+        return None
+    return max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
 
 
 def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:

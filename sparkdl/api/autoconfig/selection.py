@@ -33,6 +33,8 @@ class Selection(NamedTuple):
         has_scaling: Whether a key of the scaling is set.
         has_split: Whether the validation rows are set.
         reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
+        modality: What the network reads if it is a pretrained model: "text" or "image".
+        tagged: The column of lists whose steps the label classifies, if any.
     """
 
     features: Sequence[str] = ()
@@ -46,6 +48,8 @@ class Selection(NamedTuple):
     has_scaling: bool = False
     has_split: bool = False
     reads_contents: bool = True
+    modality: str = ""
+    tagged: str | None = None
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""
@@ -71,7 +75,8 @@ class Selection(NamedTuple):
     @property
     def takes_images(self) -> bool:
         """Whether the task or the network reads nothing but images."""
-        return self.task == SEGMENTATION or self.has_image_options or get_image_side(self.network) is not None
+        is_for_images = self.modality == "image" or get_image_side(self.network) is not None
+        return self.task == SEGMENTATION or self.has_image_options or is_for_images
 
     @property
     def unlabeled_task(self) -> Task | None:

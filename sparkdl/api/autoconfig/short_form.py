@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -27,7 +28,7 @@ from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.settings import FitSettings, resolve_component
 from sparkdl.config import DataConfig
-from sparkdl.config.choices import DEFAULT, NETWORKS
+from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
 from sparkdl.data.spec import TARGETS
@@ -45,6 +46,7 @@ log = logging.getLogger(__name__)
 
 INFERRED = Source("inferred from the data", choose.__module__)
 CREDITED = ("features", "label", "standardize", "mean", "std", "pad", "valid_fraction")
+WEIGHT_NAME = re.compile(r"(?i)imagenet\w*|default|pretrained")  # as Keras and torchvision take them
 ROLES = ("features", "label", "task", "weight", "valid_column", "text", "defaults_version")
 
 
@@ -102,6 +104,8 @@ def complete_call(data: Any, valid: Any, wishes: Wishes) -> Call:
         wishes = wishes._replace(net=None, spec=wishes.net)
     net, spec = wishes[:2]
     _check_network(net, has_label=spec is not None or "label" in wishes.columns or is_array_pair(data))
+    if isinstance(wishes.weights, str) and WEIGHT_NAME.fullmatch(wishes.weights) and not os.path.exists(wishes.weights):
+        raise ConfigError(f"weights must be a model or its path; got {wishes.weights!r}. Write {PRETRAINED_HINT}.")
     has_task = net is not None and name_network(FitSettings(net).net) in NETWORK_TASKS
     is_described = spec is not None or wishes.columns or wishes.weights is not None or has_task
     is_path = isinstance(data, str | os.PathLike)
@@ -155,7 +159,8 @@ def _check_network(net: Any, *, has_label: bool) -> None:
         raise ConfigError("net must be a network; got a trained model. To train it further, write weights=model.")
     if isinstance(net, str | os.PathLike) and os.fspath(net).endswith(".onnx"):
         raise ConfigError("net must be a network; got an ONNX file. Pass sparkdl.nn.onnx.from_onnx(path).")
-    if isinstance(net, str) and not has_label and match_name(net, NETWORKS) not in NETWORKS:
+    is_unknown = isinstance(net, str) and match_name(net, NETWORKS) not in NETWORKS
+    if is_unknown and not has_label and not names_pretrained_model(net):
         raise ConfigError(f"The second argument must be a network; got {net!r}. For a column, write label={net!r}.")
 
 
@@ -295,6 +300,6 @@ def _explain(
     choices = [f"task: {goal}", f"features: {format_names(spec.features)}"]
     if skipped:
         choices.append(f"not used: {format_names(skipped)}")
-    encoders = {kind.encoder for kind in select_pretrained(spec.columns).values()}
+    encoders = {kind.encoder for kind in select_pretrained(spec.columns).values() if not kind.head}
     choices.append(" on ".join([f"network: {title_network(network)}", *sorted(encoders)]))
     return call._replace(decisions=[Decision(source, values)], choices=choices)

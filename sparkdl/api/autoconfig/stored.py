@@ -7,12 +7,13 @@ from typing import Any
 
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, load, parse_data_info
-from sparkdl.api.training.presets import map_layer_types_to_config_keys
+from sparkdl.api.training.presets import PRETRAINED, RECIPES, map_layer_types_to_config_keys
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import CheckpointConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
@@ -35,6 +36,8 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     loss = None if weights._task.network else unwrap_loss(model.loss)
     if weights._module is not None:
         net = weights.to_torch()
+    elif named := [kind.encoder for kind in select_pretrained(weights.data.spec.columns).values() if kind.head]:
+        net = RECIPES[PRETRAINED](name=named[0])
     elif net is model.net and "members" in map_layer_types_to_config_keys(flatten_settings(model=net)):
         net = DEFAULT
     derived = {"net": net, "spec": weights.data.spec, "loss": loss}

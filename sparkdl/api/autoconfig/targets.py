@@ -14,24 +14,27 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 
 from sparkdl.api.autoconfig.arrays import expect_image_files
+from sparkdl.api.autoconfig.kinds import DEFAULT_TAGGER
 from sparkdl.api.sources import _open_source, is_spark_frame
 from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
 from sparkdl.api.training.recipes.selection import name_network
+from sparkdl.config.choices import names_pretrained_model
 from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_binary_type, is_list, is_text
 from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.spec import SEGMENTATION
+from sparkdl.data.spec import SEGMENTATION, TAGGING
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import choose_separator, collect_tags, repeat_items, split_tags, weigh_spaces
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
+from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.torch_types import is_torch_module
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import (
     applies_activation,
     check_loss_suits_labels,
@@ -56,33 +59,36 @@ BINARY_LABELS = {"0", "1", "0.0", "1.0", "true", "false"}
 
 
 def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple[DataSpec, Any]:
-    """Choose segmentation if the label column holds masks. Return the spec, and the loss of one pixel.
+    """Choose segmentation or tagging if the label has a class per position. Return the spec and a position's loss.
 
     Raises:
         ConfigError: If a PyTorch loss has no built-in equivalent, or the loss does not suit the masks.
     """
-    if isinstance(loss, PerPixel):
-        return resolve_mask_target(data, replace(spec, task=SEGMENTATION), loss.loss, net)
+    if isinstance(loss, PerPosition):
+        task = SEGMENTATION if isinstance(loss, PerPixel) else TAGGING
+        return resolve_mask_target(data, replace(spec, task=task), loss.loss, net)
     is_foreign = is_foreign_loss(loss)
     if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
         return resolve_mask_target(data, spec, convert_pixel_loss(loss), net)
     is_open = spec.task_name is None and not rules_out_classes(spec)
     if is_open and len(spec.features) == len(spec.label_columns) == 1:
-        kind = _find_label_type(data, spec)
+        kind = _find_type(data, spec.label_name)
         has_files = is_binary_type(kind) or is_file_struct_type(kind)
         # A function receives nested lists as they are, and so does a module that computes its own loss.
         takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
         if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
             spec = replace(spec, task=SEGMENTATION)
-    if not spec.has_masks:
+        elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
+            spec = replace(spec, task=TAGGING)
+    if not spec.label_position:
         return spec, loss
     if is_foreign:
         loss = convert_pixel_loss(loss)
     loss = loss or SoftmaxCrossEntropy()
     if loss.target != "classes":
         raise ConfigError(
-            f"Masks hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one output per "
-            "class, also for two classes. Or pass the masks as nested lists, without data.task."
+            f"Masks and tags hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one "
+            "output per class, also for two classes. Or pass lists of numbers, without data.task."
         )
     if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
         if ignored not in (None, LABEL_PADDING):
@@ -94,6 +100,19 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
     return spec, loss
 
 
+def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
+    """Return whether a list of labels belongs to the steps of a list, because no set of tags is meant or possible."""
+    could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name_network(net))
+    return not could_be_tags and not is_torch_module(net) and is_list(_find_type(data, spec.features[0]))
+
+
+def choose_position_network(data: Any, spec: DataSpec) -> str:
+    """Return the default network for masks, for the tags of words or for the classes of other steps."""
+    if spec.has_masks:
+        return PIXEL_NETWORKS[0]
+    return DEFAULT_TAGGER if is_text(unnest(_find_type(data, spec.features[0]))[1]) else SEQUENCE_NETWORKS[0]
+
+
 def _may_take_labels(net: Any) -> bool:
     """Return whether the network is or may build a PyTorch module whose `forward` has several arguments."""
     if is_torch_module(net):
@@ -101,12 +120,12 @@ def _may_take_labels(net: Any) -> bool:
     return not isinstance(net, Layer) and name_network(net) is None
 
 
-def _find_label_type(data: Any, spec: DataSpec) -> pa.DataType:
-    """Return the type of the label column, or the null type if it is missing or text files would have to be parsed."""
+def _find_type(data: Any, name: str) -> pa.DataType:
+    """Return the type of a column, or the null type if it is missing or text files would have to be parsed."""
     with suppress(DataError):  # reported when the rows are read
         if data is not None and not (isinstance(data, str | os.PathLike) and find_format(data) in TEXT_FORMATS):
-            source = _open_source(data, None, DataSpec(spec.label_columns), info=None, labels=None, preprocess=None)
-            for field in source.get_fields(spec.label_columns):
+            source = _open_source(data, None, DataSpec((name,)), info=None, labels=None, preprocess=None)
+            for field in source.get_fields([name]):
                 return get_logical_type(field.type)
     return pa.null()
 
@@ -148,6 +167,13 @@ def _may_hold_tags(
         return loss is not None  # otherwise strings are classes
     if spec.tags or not is_list(dtype):
         return False
+    has_lists = any(kind.list_length for kind in spec.columns.values())
+    if has_lists and is_text(dtype.value_type) and repeat_items([items for items in read_first() if items]):
+        log.warning(
+            "column %r repeats tags within a row, but is read as a set of tags. For one tag per token or step, set the "
+            'task "tagging"',
+            spec.label,
+        )
     is_expected = loss is not None and (applies_activation(loss) or spec.task_name is not None)
     if not (is_expected and pa.types.is_integer(dtype.value_type)):
         return is_text(dtype.value_type)

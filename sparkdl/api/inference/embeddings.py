@@ -66,13 +66,13 @@ def reconstruct(scorer: Scorer, data: Any) -> Any:
 
 
 def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
-    """Return the pretrained encoder of a text or image column, including any fine-tuning of its weights."""
+    """Return the pretrained encoder of a column with its fine-tuned weights, and with any hidden layer of its head."""
     encoders = scorer.data.encoders
     model = scorer.model
     if not encoders:
         raise ConfigError("This model has no column with a pretrained encoder. For row embeddings, call embed instead.")
-    if column is None and len(encoders) == 1:
-        (column,) = encoders
+    if column is None and (len(encoders) == 1 or all(encoder.head for encoder in encoders.values())):
+        column = next(iter(encoders))
     if column is None or column not in encoders:
         raise ConfigError(f"column must be one of the columns with an encoder, {list(encoders)}; got {column!r}.")
     if encoders[column].weights:

@@ -22,6 +22,7 @@ from sparkdl.nn import (
     MemberMean,
     Model,
     PerPixel,
+    PerStep,
     SoftmaxCrossEntropy,
     Standardized,
     fuse_for_inference,
@@ -251,9 +252,9 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
             "Exp", [writer.add_node("Clip", [writer.restore_axis_order(z).name, *bounds], z.shape).name], z.shape
         )
         return writer.add_node("Mul", [y.name, writer.add_weight("output/Mul", np.array(loss.scale))], z.shape)
-    if isinstance(loss, PerPixel):
+    if isinstance(loss, PerPixel | PerStep):
         z = writer.restore_axis_order(z)
-        if loss.channels_first:
+        if isinstance(loss, PerPixel) and loss.channels_first:
             z = writer.add_node("Transpose", [z.name], loss.infer_prediction_shape(z.shape), perm=[0, 2, 3, 1])
         return _emit_output_activation(writer, loss.loss, z)
     if isinstance(loss, SoftmaxCrossEntropy | Focal):

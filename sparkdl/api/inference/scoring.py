@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -25,7 +25,7 @@ from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs, concatenate_padded
-from sparkdl.nn import Model, OperatorGraph, unwrap_loss
+from sparkdl.nn import Model, unwrap_loss
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES
@@ -42,9 +42,18 @@ log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 64 << 20  # network inputs and outputs that are processed at once
 BYTES_PER_OUTPUT = 32  # logit, probability and raw prediction, including their float64 copies
-DECODED_COLUMNS = ("prediction", "probability", "raw", "label", "flag")
+DECODED_COLUMNS = ("prediction", "probability", "raw", "label", "flag", "spans")
 FEATURE_MAP = pa.map_(pa.string(), pa.float64())
 UNSEEN_WARNING_SHARE = 0.01
+
+
+class _Chunk(NamedTuple):
+    """The network inputs of the valid rows, the mask of those among `rows`, and whether the rows end their batch."""
+
+    x: Array
+    valid: Array
+    rows: pa.RecordBatch
+    ends_batch: bool
 
 
 class FeatureAttributionMethod(Protocol):
@@ -120,7 +129,7 @@ class Scorer:
 
     def count_entries(self, output: str) -> int:
         """Return the length of the lists in an output column, or 0 if it varies or is unknown."""
-        if self.model.net.has_varying_outputs or output not in DECODED_COLUMNS:
+        if self.model.net.has_varying_outputs or self._decoder.reads_rows or output not in DECODED_COLUMNS:
             return 0
         z = np.zeros((1, *self.model.out_shape), self.params.dtype)
         with np.errstate(all="ignore"):
@@ -189,8 +198,8 @@ class Scorer:
         """
         schema = self.arrow_schema
         pending = []
-        for x, valid, ends_batch in self._preprocess_in_chunks(batches):
-            columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, schema)
+        for x, valid, rows, ends_batch in self._preprocess_in_chunks(batches):
+            columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, rows, schema)
             if self.outputs.explainer is not None:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
@@ -222,7 +231,7 @@ class Scorer:
         """Return a mask (N, T) of the predictions y that are not for padding, or None if their length is fixed."""
         if not self.model.net.has_varying_outputs:
             return None
-        return np.arange(y.shape[1]) < cast(OperatorGraph, self.model.net).measure_outputs(x)[:, None]
+        return np.arange(y.shape[1]) < self.model.net.measure_outputs(x)[:, None]
 
     def apply_to_preprocessed_rows(
         self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array
@@ -239,14 +248,24 @@ class Scorer:
         """Predict class labels, and keep the probabilities of only one chunk of rows at a time."""
         if isinstance(rows, np.ndarray):
             return self._apply_to_array_chunks(lambda x: self.decode_labels(self.predict_preprocessed(x)), rows)
-        return np.concatenate(list(map(self.decode_labels, self._apply_to_chunks(self.predict_preprocessed, rows))))
+        if not self._decoder.reads_rows:
+            return np.concatenate(list(map(self.decode_labels, self._apply_to_chunks(self.predict_preprocessed, rows))))
+        chunks = [np.empty(0, object)]
+        for x, valid, batch, _ in self._preprocess_in_chunks(rows):
+            chunks.append(np.full(len(valid), None))
+            y = self.predict_preprocessed(x)
+            chunks[-1][valid] = self._bind_decoder(batch, valid).decode_labels(y, self.outputs)
+        return np.concatenate(chunks)
+
+    def _bind_decoder(self, rows: pa.RecordBatch, valid: Array) -> Decoder:
+        return self._decoder.for_rows(rows.filter(pa.array(valid))) if self._decoder.reads_rows else self._decoder
 
     def _apply_to_chunks(
         self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch]
     ) -> Iterator[Array]:
         """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
         chunk = None
-        for x, valid, _ in self._preprocess_in_chunks(
+        for x, valid, _, _ in self._preprocess_in_chunks(
             rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
         ):
             y = function(x)
@@ -333,12 +352,8 @@ class Scorer:
                 masks[name] &= statistics.find_unseen(x, name)
         return masks
 
-    def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
-        """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time.
-
-        Each item holds the network inputs of the chunk's valid rows, the mask of valid rows, and whether the chunk is
-        the last of its batch.
-        """
+    def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[_Chunk]:
+        """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time."""
         unseen = Counter[str]()
         missing = Counter[str]()
         rows = 0
@@ -349,13 +364,14 @@ class Scorer:
             packing = self.data.match_training_column_types(resolve_column_storage(spec, batch.schema))
             check_ml_attributes(batch, self.data, spec.required_columns)
             for start in range(0, max(batch.num_rows, 1), step):
-                packed, valid = features_to_array(batch.slice(start, step), packing, rows)
+                part = batch.slice(start, step)
+                packed, valid = features_to_array(part, packing, rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 if rows + batch.num_rows >= MIN_EMPTY_ROWS:  # spares single requests the time
                     missing.update(count_missing_values(packing.features.table, packed))
                 rows += len(valid)
-                yield x, valid, start + step >= batch.num_rows
+                yield _Chunk(x, valid, part, start + step >= batch.num_rows)
         warn_of_empty_features(getattr(self.data.preprocess, "columns", ()), missing, rows)
         if not self.outputs.unseen:  # otherwise the caller receives them as a column
             log_unseen_categories(unseen, rows)
@@ -363,13 +379,18 @@ class Scorer:
     def _run_network(self, x: Array) -> Array:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
-    def _compute_output_columns(self, x: Array, valid_mask: Array, schema: pa.Schema) -> dict[str, pa.Array]:
+    def _compute_output_columns(
+        self, x: Array, valid_mask: Array, rows: pa.RecordBatch, schema: pa.Schema
+    ) -> dict[str, pa.Array]:
         was_valid = valid_mask
         z, valid_mask = _drop_nan_rows(self._run_network(x), valid_mask)
         y = self.model.loss.to_predictions(z)
-        values = dict(self._decoder.decode(z, y, self.outputs))
-        if (is_filled := self._find_filled_positions(x, y)) is not None:
-            values["prediction"] = _to_lists_without_padding(y, is_filled[valid_mask[was_valid]])
+        is_filled = self._find_filled_positions(x[valid_mask[was_valid]], y)
+        if is_filled is not None:
+            y[~is_filled] = np.nan
+        values = dict(self._bind_decoder(rows, valid_mask).decode(z, y, self.outputs))
+        if is_filled is not None and not self._decoder.reads_rows:
+            values["prediction"] = _to_lists_without_padding(y, is_filled)
         if self.outputs.top_k:
             values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
         if "prediction_probability" in schema.names or self.outputs.class_probabilities:

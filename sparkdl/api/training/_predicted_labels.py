@@ -14,7 +14,7 @@ from sparkdl.api.training.sample import MAX_VALUES, MIN_ROWS, count_scorable_row
 from sparkdl.backends import Backend, Shards
 from sparkdl.tasks.multilabel import THRESHOLD
 
-MAIN_METRICS = ("mean_iou", "f1_binary")  # of masks and of tags, whose loss falls long before they rise
+MAIN_METRICS = ("mean_iou", "entity_f1", "f1_binary")  # of masks and of tags, whose loss falls long before they rise
 MIN_GAIN = 0.001
 USEFUL_LOSS_SHARE = 0.03  # about the gain from an AUC of 0.65 on a class with 3% of the rows
 CHANCE_SCORE = 1.5  # times 1 / sqrt(n), which is three standard errors of a share
@@ -37,7 +37,7 @@ def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shar
         has_lower_loss = -gains["loss"] > USEFUL_LOSS_SHARE * verdict.baseline["loss"]
         ranks_well = has_lower_loss or gains.get("auc", 0) > CHANCE_SCORE / math.sqrt(verdict.rows)
         verdict = replace(verdict, beats_baseline=ranks_well and not has_many, is_constant=True)
-        finding = f"predicts the same label for every sampled {'pixel' if info.spec.has_masks else 'row'}"
+        finding = f"predicts the same label for every sampled {info.spec.label_position or 'row'}"
     elif main is not None and gains[main] <= MIN_GAIN:
         verdict = replace(verdict, beats_baseline=False)
         finding = f"has a {main} of {verdict.metrics[main]:.4g} against the baseline's {verdict.baseline[main]:.4g}"

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.api.training.sample import MAX_VALUES, Rows
 from sparkdl.data import DataInfo
-from sparkdl.nn import GraphLoss, Loss, Model, PerPixel, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import GraphLoss, Loss, Model, PerPixel, PerStep, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
@@ -79,6 +79,8 @@ def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
     """
     loss = model.loss
     shape = loss.infer_prediction_shape(model.out_shape)
+    if isinstance(loss, PerStep):
+        prediction = np.tile(prediction, shape[0])
     if prediction.size != math.prod(shape):
         return None
     target = prediction.reshape(shape)

@@ -152,7 +152,7 @@ def format_labels(info: DataInfo) -> str:
             break
         listed += f", {label!r:.{MAX_LABEL_CHARS}}"  # `repr` escapes control characters
         listed += f" ({counts[k]:,})" if counts else ""
-    unit = "pixels" if info.spec.has_masks else "rows"
+    unit = f"{info.spec.label_position or 'row'}s"
     return listed and f"{noun}{f' (training {unit})' if counts else ''}: {listed.removeprefix(', ')}"
 
 

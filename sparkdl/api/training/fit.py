@@ -86,7 +86,16 @@ log = logging.getLogger(__name__)
 @warn_once()
 def fit(
     data: Dataset,
-    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | Preset | ImportedNetwork | None = None,
+    net: Layer
+    | list[Layer]
+    | Build
+    | str
+    | os.PathLike[str]
+    | Mapping[str, Any]
+    | ModelConfig
+    | Preset
+    | ImportedNetwork
+    | None = None,
     spec: DataSpec | HistorySpec | Mapping[str, Any] | None = None,
     *,
     label: str | Sequence[str] | None = None,
@@ -131,8 +140,9 @@ def fit(
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
             trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
-            So does the result of `nn.onnx.from_onnx`. "anomaly" and "autoencoder" train without a label.
-            Defaults to a network that suits the features.
+            So does the result of `nn.onnx.from_onnx`. "anomaly" and "autoencoder" train without a label. The
+            Hugging Face name or the folder of a pretrained model is fine-tuned on texts, pairs of texts, lists of words
+            or photos. Defaults to a network that suits the features.
         spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`,
             and "recommender" takes `Interactions`. With `label`, a dict sets further options of `DataSpec`, such as
             `{"valid_fraction": 0.2}`.

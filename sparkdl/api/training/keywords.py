@@ -12,6 +12,7 @@ from sparkdl._text import suggest_name
 from sparkdl.api.array_pairs import is_array_pair
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
+from sparkdl.config.choices import PRETRAINED_HINT
 from sparkdl.data import DataSpec
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.errors import ConfigError, InvalidTypeError
@@ -34,6 +35,7 @@ ARGUMENT_HINTS = {
     ),
     **dict.fromkeys(("time_budget_s", "time_limit"), "callbacks=[sparkdl.train.TimeBudget(seconds)]"),
     **dict.fromkeys(("device", "gpus", "use_gpu"), "the call without it, because sparkdl trains on CPUs"),
+    "pretrained": PRETRAINED_HINT,
     "target": "label=...",
     "weight": 'spec={"weight": "column"}, with the name of a column of sample weights',
     "class_weight": 'loss={"name": "cross_entropy", "class_weights": [...]}, in the order of the classes',

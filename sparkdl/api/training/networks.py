@@ -26,6 +26,7 @@ from sparkdl.nn import (
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
+from sparkdl.nn.layers.text_readers import TextReader
 from sparkdl.nn.losses.basic import OutputShapeError
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.logits import split_final_activation
@@ -87,7 +88,7 @@ def build_network(net: Any, info: DataInfo, outputs: int) -> Layer:
         first = first.layers[0]
     if (
         not isinstance(shape, Inputs)
-        or isinstance(first, TableEmbedding)
+        or isinstance(first, TableEmbedding | TextReader)
         or (isinstance(first, Embedding) and [first.size] == [part.size for part in shape.parts])
         or (isinstance(first, Graph) and first.inputs)
     ):

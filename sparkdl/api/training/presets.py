@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from sparkdl.config import ModelConfig
+from sparkdl.config.choices import names_pretrained_model
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.info import TargetScale
@@ -54,9 +55,17 @@ def map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:
     return {str(kind): key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
 
 
-RECIPES = LazyRegistry[type[Preset]]({"tabular": "sparkdl.apps.tabular.preset:TabularModelPreset"})
+PRETRAINED = "pretrained"  # stands for the name of any pretrained model
+RECIPES = LazyRegistry[Callable[..., Preset]](
+    {
+        "tabular": "sparkdl.apps.tabular.preset:TabularModelPreset",
+        PRETRAINED: "sparkdl.apps.text.named_models:NamedModel",
+    }
+)
 
 
 def find_hyperparameter_preset(model: ModelConfig) -> Preset | None:
-    """Return the object that chooses default hyperparameters for a built-in network, or None if it has none."""
-    return RECIPES[model.name](model.args) if model.name is not None and model.name in RECIPES else None
+    """Return the object that chooses default hyperparameters for a named network, or None if it has none."""
+    if model.name in RECIPES:
+        return RECIPES[str(model.name)](model.args)
+    return RECIPES[PRETRAINED](model.args, name=model.name) if names_pretrained_model(model.name) else None

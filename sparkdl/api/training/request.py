@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.targets import resolve_mask_target
+from sparkdl.api.autoconfig.targets import choose_position_network, resolve_mask_target
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.modules import import_network_and_loss
@@ -22,10 +22,10 @@ from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
+from sparkdl.config.choices import DEFAULT
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
@@ -108,9 +108,10 @@ def resolve_arguments(
             get_network_options(settings.net), settings.loss, metrics, valid is not None
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
-    data_spec, pixel_loss = resolve_mask_target(data, data_spec, settings.loss, settings.net)
-    if data_spec.has_masks:
-        settings = replace(settings, loss=pixel_loss, net=PIXEL_NETWORKS[0] if is_default else settings.net)
+    data_spec, position_loss = resolve_mask_target(data, data_spec, settings.loss, settings.net)
+    if data_spec.label_position:
+        net = choose_position_network(data, data_spec) if is_default else settings.net
+        settings = replace(settings, loss=position_loss, net=net)
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
@@ -156,7 +157,7 @@ def _check_effort(settings: FitSettings, strategy: Strategy) -> None:
     """Raise ConfigError if the network or the strategy does not support `training.effort`."""
     effort = settings.training.effort
     preset = settings.hyperparameter_preset
-    if preset is None and effort == "best":
+    if effort == "best" and (preset is None or preset.name != DEFAULT):
         raise ConfigError(
             f'effort "best" needs the default model; got {name_network(settings.net) or "another network"}. '
             'Pass the string "tabular" as the network, or remove effort.'

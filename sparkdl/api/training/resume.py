@@ -220,7 +220,7 @@ class StartingPoint:
         spec = reuse_multilabel_classes(spec, self.known.spec)
         if spec.label == self.known.spec.label and not spec.label_unit:
             spec = replace(spec, label_unit=self.known.spec.label_unit)
-        if spec.has_masks and spec.unlabelled is None:
+        if spec.label_position and spec.unlabelled is None:
             spec = replace(spec, unlabelled=self.known.spec.unlabelled)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
             spec = replace(spec, standardize=False)

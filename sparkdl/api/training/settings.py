@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +21,7 @@ from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.recipes.selection import choose_recipe
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import NETWORKS
+from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults import components as plain
@@ -67,7 +68,7 @@ class FitSettings:
         ConfigError: If a name, key or value is invalid.
     """
 
-    net: Layer | list[Layer] | Build | str | Table | ModelConfig | Preset | ImportedNetwork
+    net: Layer | list[Layer] | Build | str | os.PathLike[str] | Table | ModelConfig | Preset | ImportedNetwork
     loss: LossArgument = None
     optimizer: Optimizer | str | Table | None = None
     schedule: Schedule | str | Table | None = None
@@ -78,12 +79,17 @@ class FitSettings:
 
     def __post_init__(self) -> None:
         reject_keras_model(self.net)
+        if isinstance(self.net, os.PathLike):
+            object.__setattr__(self, "net", os.path.abspath(self.net))
+        if isinstance(self.net, str) and names_pretrained_model(self.net):
+            object.__setattr__(self, "net", ModelConfig(self.net))
         if isinstance(self.net, str):
             name = match_name(self.net, NETWORKS)
             if name not in NETWORKS:
                 raise ConfigError(
                     f"There is no network {self.net!r} in the model zoo. "
-                    f"{format_suggestion(self.net, NETWORKS, noun='networks')}"
+                    f"{format_suggestion(self.net, NETWORKS, noun='networks')} For a pretrained model, pass its "
+                    "folder, or its Hugging Face name as owner/model."
                 )
             object.__setattr__(self, "net", RECIPES[name]() if name in RECIPES else NETWORKS[name])
         if isinstance(self.net, Mapping):

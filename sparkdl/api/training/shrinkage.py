@@ -70,7 +70,8 @@ def _can_shrink(model: TrainedModel) -> bool:
     """Return whether the model predicts a row's label, no calibration follows, and the rows fit on the driver."""
     info = model.data
     task = model._task
-    is_suited = task.needs_label and not task.calibrates and model.model.loss.comparable and not info.spec.has_masks
+    predicts_rows = task.needs_label and not info.spec.label_position
+    is_suited = predicts_rows and not task.calibrates and model.model.loss.comparable
     values = info.train_rows * (math.prod(info.shape) + math.prod(model.model.out_shape))
     return is_suited and values <= MAX_SCORED_VALUES
 

@@ -6,7 +6,6 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -18,8 +17,9 @@ from sparkdl.data.spec import SEGMENTATION as NAME
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, PerPixel
 from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis, choose_colors
-from sparkdl.tasks.classification import Classification, choose_classes
+from sparkdl.tasks.classification import choose_classes
 from sparkdl.tasks.decoders import Decoder, OutputColumns
+from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train.metrics import MeanIoU
 
 log = logging.getLogger(__name__)
@@ -29,15 +29,11 @@ VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
 MASK_TYPE = pa.list_(pa.list_(pa.int32()))
 
 
-class Segmentation(Classification):
+class Segmentation(PositionClasses):
     """Predicts class probabilities (H, W, K) from an image. The label is a mask (H, W) of integers."""
 
     name = NAME
     primary_metric = MeanIoU()  # type: ignore[assignment]
-
-    @property
-    def family(self) -> str:
-        return self.name
 
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.features) != 1 or spec.columns:
@@ -61,24 +57,11 @@ class Segmentation(Classification):
         is_first = shape[1:] == data.target_shape and (net.is_imported or shape[:2] != data.target_shape)
         return PerPixel(inner, channels_first=is_first), data
 
-    def check_output_shape(self, loss: Loss, out_shape: Shape, data: DataInfo) -> None:
-        loss.check_shapes(out_shape, len(data.classes), data.target_shape)
-
-    def describe_declared_targets(self, classes: Sequence[Label], rows: int, is_synthetic: bool) -> dict[str, Any]:
-        return {}
-
-    def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
-        return f"{super().describe_prediction(loss, data)} per pixel"
-
-    def collects_tags(self, loss: Loss | None) -> bool:
-        return False
-
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return MaskDecoder(shape, values=data.classes)
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
-        counts = np.array(data.class_counts)
-        return np.tile(counts / counts.sum(), math.prod(data.target_shape))
+        return np.tile(super().predict_baseline(loss, data, y, w), math.prod(data.target_shape))
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)

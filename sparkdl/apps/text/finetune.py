@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from sparkdl._text import format_names
 from sparkdl._typing import Array, Shape
 from sparkdl.apps.text.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
@@ -135,18 +136,40 @@ def fit_output_layer(
 ) -> None:
     """Fit the final Dense layer in place on the pretrained encoders' outputs (linear probing), if it is trainable.
 
+    A checkpoint's own output layer is kept instead if it predicts the fit's classes.
     The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054).
     """
     model = task.model
     head = find_linear_head(task.model.net)
     views = model.layout.view_by_name(run.params)
-    if not encoders or len(model.out_shape) != 1 or not {f"{head}W", f"{head}b"} <= views.keys():
+    if not encoders or not {f"{head}W", f"{head}b"} <= views.keys():
+        return
+    if (kept := _select_pretrained_outputs(task, encoders[0])) is not None:
+        views[f"{head}W"][...], views[f"{head}b"][...] = kept
+    if kept is not None or len(model.out_shape) != 1:
         return
     log.info("fitting the output layer on %s rows before fine-tuning", f"{min(PROBE_ROWS, task.info.train_rows):,}")
     with backend.share((*remove_head(model, run.params), task.info)) as broadcast:
         batches = backend.tree_aggregate(shards, partial(_compute_output_layer_inputs, broadcast), operator.add, 1)
     x, y, w = (np.concatenate(arrays) for arrays in zip(*batches, strict=True))
     views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
+
+
+def _select_pretrained_outputs(task: FitSpec, encoder: Encoder) -> tuple[Array, Array] | None:
+    """Return the weights and the bias of the checkpoint's own output layer, if it has all of the fit's classes."""
+    if (layer := encoder.output_layer) is None:
+        return None
+    labels = task.info.classes or task.info.spec.tags
+    if labels and {*labels} <= {*layer.labels}:
+        columns = list(map(layer.labels.index, labels))
+        return layer.W[:, columns], layer.b[columns]
+    log.warning(
+        "the head of %s predicts %s, so a new head is trained for %r",
+        encoder.name,
+        format_names(list(map(str, layer.labels))),
+        task.info.spec.label_name,
+    )
+    return None
 
 
 def _compute_output_layer_inputs(

@@ -8,12 +8,13 @@ from itertools import groupby
 
 from sparkdl import nn
 from sparkdl._typing import Shape
-from sparkdl.data import DataInfo
+from sparkdl.data import DataInfo, Text
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.layers.tabular import escape_column_name
+from sparkdl.nn.layers.text_readers import TextReader
 
 BAG_DIM = 64
 BAG_DROPOUT = 0.6
@@ -44,6 +45,8 @@ def check_network_supports_columns(net: nn.Layer, info: DataInfo) -> None:
     net = get_first_bag(net)
     while isinstance(net, nn.Sequential) and net.layers:
         net = net.layers[0]
+    if isinstance(net, TextReader):
+        return
     nodes: Sequence[nn.Node] = net.nodes if isinstance(net, nn.Graph) else ()
     layers = {node.name: node.layer for node in nodes}
     for name, layer in build_input_layers_by_column(info).items():
@@ -63,10 +66,27 @@ def build_shallow_network(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.
     return nn.Sequential([nn.TableEmbedding(in_shape.parts), *body, nn.Dense(outputs)])
 
 
+def build_named_model(info: DataInfo, in_shape: Shape, outputs: int) -> nn.Layer:
+    """Build transformers' classifier for the pretrained model that reads all features: texts, words or images."""
+    kind = list_pretrained_features(info)[0].kind
+    encoder = kind.get_encoder()
+    body = encoder.to_finetuning_layer(kind.tune)
+    if encoder.head == "words":
+        return nn.Sequential([nn.WordEncoder(body, encoder.in_shape[0]), nn.Dense(outputs)])
+    if len(info.spec.features) == 1:
+        return replace_input_layer_with_column_encoders(build_shallow_network(info.shape, outputs), info)
+    assert isinstance(kind, Text)
+    assert isinstance(body, nn.TextEncoder)
+    separators, has_types = kind.get_tokenizer().describe_pairs()
+    body = replace(body, segments=has_types and body.token_types > 1)
+    return nn.Sequential([nn.PairEncoder(body, encoder.in_shape[0], separators), nn.Dense(outputs)])
+
+
 def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     """Map the name of each sparse or fine-tuned column to the embedding bag or encoder layer that reads it."""
     parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
-    bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in parts if part.sparse}
+    sparse = [part for part in parts if part.sparse and part.size]
+    bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in sparse}
     tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
     return {**bags, **{f.column.name: f.kind.get_encoder().to_finetuning_layer(f.kind.tune) for f in tuned}}
 

@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
+from sparkdl._text import match_name
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
@@ -36,11 +37,13 @@ from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_o
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import Config, load
+from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
 from sparkdl.data.io.arrow import is_spark_image_type
 from sparkdl.data.io.image_files import LABEL
 from sparkdl.data.spec import SCALING, DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.defaults.columns import may_read_contents
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import choose_task
@@ -95,7 +98,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
     if args.conf or args.histories:
-        config = load(args.conf, args.set, args.allow_code)
+        config = _declare_columns(load(args.conf, args.set, args.allow_code))
         hints = NO_HINTS
     else:
         config, hints = _infer_config_from_data(args)
@@ -112,6 +115,14 @@ def run(args: argparse.Namespace) -> int:
         print(outcome.model.profile.format_report())
     print(outcome.report())
     return INTERRUPT_CODE if outcome.model.stop_reason == INTERRUPTED else 0
+
+
+def _declare_columns(config: Config) -> Config:
+    """Give the features of a pretrained model their kind, since the readers must know which columns hold images."""
+    if not names_pretrained_model(config.model.name):
+        return config
+    spec = declare_model_columns(config.data.spec, str(config.model.name), config.model.args)
+    return replace(config, data=replace(config.data, spec=spec))
 
 
 def _start_spark_if_needed(config: Config, master: str | None) -> tuple[Config, SparkSession | None]:
@@ -143,7 +154,7 @@ def _describe_overrides(
     keys = table.get("data", {})
     model = table.get("model", {})
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
-    given = given._replace(network=str(model.get("name", "")).lower() or None)
+    given = given._replace(network=match_name(str(model.get("name", "")), NETWORKS) or None)
     if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
         given = given._replace(features=keys["features"])
     if not model.get("weights"):
@@ -173,7 +184,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
         defaults["data"].pop(key, None)
     if "task" in keys:
         defaults.pop("loss", None)  # the task selects its own
-    config = load(None, args.set, args.allow_code, defaults=defaults)
+    config = _declare_columns(load(None, args.set, args.allow_code, defaults=defaults))
     spec = config.data.spec
     task = choose_task(spec, config.loss)
     goal = f"{task.family} of {spec.label!r}" if task.needs_label else task.name

@@ -32,6 +32,7 @@ from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
 from sparkdl.data.stats.invalid_rows import OUTSIDE_DOMAIN, POSITION, InvalidRowCollector
 from sparkdl.data.stats.time_split import read_times
+from sparkdl.data.step_labels import read_step_labels
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import select_identifying_bytes
 from sparkdl.data.tabular.entries import expand_vectors
@@ -248,7 +249,7 @@ class _ShardFormatConverter:
         is_later = self._find_later_rows(batch, problems)
         self.stats.add_invalid_rows(problems)
         kept = ~problems.bad
-        if spec.unlabelled is not None and self.label.kind != "mask":
+        if spec.unlabelled is not None and not spec.label_position:
             kept &= self._compute_labeled_row_mask(y, spec.unlabelled)
         self.usable = kept
         if not kept.any():
@@ -313,6 +314,8 @@ class _ShardFormatConverter:
             y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes, self.spec)
             self._stored |= {"y": payloads, "y_hash": hashes}
             return to_fixed_binary(y)
+        if self.label.kind == "steps":
+            return read_step_labels(batch, self.spec, problems)
         if self.label.kind == "tags":
             separators = list_separators(self.spec)
             y = encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing, separators=separators)

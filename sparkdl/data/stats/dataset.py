@@ -28,6 +28,7 @@ from sparkdl.data.stats.invalid_rows import (
 from sparkdl.data.stats.label_stats import LabelStats
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
+from sparkdl.data.step_labels import flatten_step_labels
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
@@ -141,6 +142,10 @@ class DatasetStats:
             masks = _targets_to_matrix(y, np.int32)
             is_labeled = masks != spec.unlabelled
             self._update_label_counts(pa.array(masks[is_labeled]), np.repeat(counted, is_labeled.sum(axis=1)), sign)
+        elif spec.has_steps:
+            steps, owners, _, _ = flatten_step_labels(y.to_pylist())
+            if steps:
+                self._update_label_counts(pa.array(steps), counted[owners], sign)
         elif spec.target == "classes":
             labels = _restore_labels(packing, y)
             self._update_label_counts(labels, counted, sign)
@@ -183,7 +188,7 @@ class DatasetStats:
     def _add_class_extents(self, packing: RowStorageSpec, rows: StatisticsInputBatch) -> None:
         """Count newly read rows by class or tag, whichever side of the validation split they end up on."""
         kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
-        if packing.spec.target == "classes" and not packing.spec.has_masks:
+        if packing.spec.target == "classes" and not packing.spec.label_position:
             self._label_stats.add_rows(_restore_labels(packing, rows.y).filter(pa.array(kept)), rows.h[kept])
         elif packing.spec.tags and packing.spec.random_valid_fraction:
             row, tag = np.nonzero(_targets_to_matrix(rows.y, np.uint8)[kept])

@@ -50,7 +50,7 @@ def read_times(spec: DataSpec, values: pa.Array, problems: InvalidRowCollector) 
 def list_counted_columns(spec: DataSpec) -> list[str]:
     """List the time, and the label if rows without a label are skipped, as the latest rows often are."""
     skips_rows = spec.handle_invalid == "skip" or spec.unlabelled is not None
-    labels = spec.label_columns[:1] if skips_rows and not spec.has_masks else ()
+    labels = spec.label_columns[:1] if skips_rows and not spec.label_position else ()
     return [spec.valid_time or "", *labels]
 
 

@@ -15,6 +15,7 @@ from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
+from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.tabular.kinds.times import TIME_PARTS, Time
 from sparkdl.errors import ConfigError, DataError
@@ -48,6 +49,7 @@ KINDS: dict[str, type[Kind]] = {
     "sequence": Sequence,
     "time": Time,
     "text": Text,
+    "tagged_text": TaggedText,
     "image": Image,
     "sparse_vector": SparseVector,
     "tensor": Tensor,
@@ -59,7 +61,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
-    for key in ("format", "markers", "unit", "period", "amounts", "numbers"):
+    for key in ("format", "markers", "unit", "period", "amounts", "numbers", "head"):
         if key in values and not values[key]:  # earlier releases reject the key
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":

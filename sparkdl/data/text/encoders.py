@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from dataclasses import fields, replace
+from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec, forbids_cropping
-from sparkdl.data.tabular.column_types import Kind, PretrainedKind
+from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
+from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -25,15 +26,48 @@ def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     return [feature for feature in features if isinstance(feature, PretrainedFeatureEncoder)]
 
 
+def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
+    """Return the spec whose features the pretrained model `name` reads. `options` are arguments of their kind.
+
+    Raises:
+        ConfigError: If the model cannot be found, or the features or the options do not suit it.
+    """
+    from sparkdl.pretrained.loading import read_modality
+
+    stored = spec.columns.get(spec.features[0])
+    given = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
+    if isinstance(stored, PretrainedKind) and stored.head and stored.encoder == name:
+        given = {field.name: getattr(stored, field.name) for field in fields(stored)} | given
+        kind: type[PretrainedKind] = Image if isinstance(stored, Image) else Text
+    elif any(not isinstance(each, PretrainedKind) or each.encoder for each in spec.columns.values()):
+        raise ConfigError(
+            f"The network {name!r} decides how its columns are read; got data.columns for {', '.join(spec.columns)}. "
+            'Remove data.columns, or use the network "tabular" with the model as the encoder of a column.'
+        )
+    else:
+        kind = Image if read_modality(name, given.get("revision", "")) == "image" else Text
+    inputs = "one column of images" if kind is Image else "one column of texts or words, or two for pairs of texts"
+    unsuited = given.keys() - vars(kind(name)).keys()
+    if unsuited or len(spec.features) > (1 if kind is Image or spec.has_steps else 2):
+        problem = f"model.{min(unsuited)}" if unsuited else f"the features {list(spec.features)}"
+        raise ConfigError(
+            f"{name!r} reads {inputs}; got {problem}. Remove what does not apply. To combine columns of several kinds, "
+            'use the network "tabular" with the model as the encoder of a column.'
+        )
+    declared = (TaggedText if spec.has_steps and kind is Text else kind)(**{"tune": "full"} | given)
+    return replace(spec, columns=dict.fromkeys(spec.features, declared))
+
+
 def load_encoders(spec: DataSpec) -> DataSpec:
     """Load the pretrained encoders that a data spec names, and return a spec with the encoders attached.
 
     Raise ConfigError if an encoder cannot be loaded.
     """
-    loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
+    loaded: dict[Kind, PretrainedKind] = {}  # columns with equal kinds share one encoder
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
             loaded[kind] = kind.with_encoder(_adapt_processor(_load_column_encoder(name, kind, kind.revision), spec))
+            loaded[kind].get_encoder().warn_of_dropped_head()
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
 
@@ -110,7 +144,7 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
 
     source = ModelSource(column_kind.encoder, revision or None, _is_legacy=is_legacy)
     encoder = load_from_source(source, **column_kind._get_load_options())
-    if encoder.modality != (expected := type(column_kind).__name__.lower()):
+    if encoder.modality != (expected := "image" if isinstance(column_kind, Image) else "text"):
         raise ConfigError(
             f'Column {column!r} has the kind "{expected}", but {column_kind.encoder} encodes {encoder.modality} '
             "data. Choose another encoder."

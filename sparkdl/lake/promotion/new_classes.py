@@ -86,7 +86,7 @@ def read_recalls(evaluation: Mapping[str, Any] | None) -> list[ClassRecall]:
 def list_new_classes(model: TrainedModel, earlier: TrainedModel, recalls: Sequence[ClassRecall] = ()) -> list[Label]:
     """List the classes of `model` that an `earlier` version lacks, or has not learned according to its `recalls`."""
     known = {*earlier.data.classes} - {each.label for each in recalls if not each.is_learned}
-    has_probabilities = model._scorer.predicts_probabilities or model.data.spec.has_masks
+    has_probabilities = model._scorer.predicts_probabilities or model.data.spec.label_position
     is_measurable = earlier.data.classes and has_probabilities and model.model.out_shape != (1,)
     return [label for label in model.data.classes if label not in known] if is_measurable else []
 
@@ -109,7 +109,7 @@ def _measure(model: TrainedModel, labels: Sequence[Label], table: Frame, kind: s
     (sums,), _ = compute_metric_sums_for_models([model], _Hits(), [table])
     classes = model.data.classes
     hits, rows = sums.buckets[0].sum(axis=0)[-2 * len(classes) :].reshape(2, -1)
-    source = f"{kind} {'pixels' if model.data.spec.has_masks else 'rows'}"
+    source = f"{kind} {model.data.spec.label_position or 'row'}s"
     recalls = {}
     for i in np.flatnonzero(rows):
         if classes[i] in labels:

@@ -241,6 +241,13 @@ class Sequential(Container):
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self._chain.backward(p, cache, dy, g, ctx)
 
+    @property
+    def has_varying_outputs(self) -> bool:  # type: ignore[override]
+        return bool(self.layers) and self.layers[0].has_varying_outputs
+
+    def measure_outputs(self, x: Array) -> Array:
+        return self.layers[0].measure_outputs(x)
+
     @cached_property
     def fused_layers(self) -> FusedLayerChain:
         """The `FusedLayerChain` that runs the layers, with pairs such as BatchNorm and ReLU fused for speed."""

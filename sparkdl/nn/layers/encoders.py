@@ -22,10 +22,10 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.nn.layers.text_readers import TOKEN_TABLE, TextReader
 from sparkdl.ops.embedding import embed_grad
 
 EMBEDDING_INIT = RandomNormal(0.02)
-TOKEN_TABLE = "tokens/E"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +42,7 @@ class TextEncoder(PackedTransformer):
         positions: Number of position embeddings.
         first_position: Position of the first token, which is 2 in RoBERTa and MPNet.
         token_types: Number of segment embeddings. The first one is added to every token. DistilBERT has none.
+        segments: Whether a negative ID marks a token of a second text, which gets the second segment embedding.
     """
 
     pre_norm = False
@@ -50,6 +51,7 @@ class TextEncoder(PackedTransformer):
     positions: int = 512
     first_position: int = 0
     token_types: int = 0
+    segments: bool = False
 
     @property
     def sparse_tables(self) -> tuple[str, ...]:
@@ -74,19 +76,28 @@ class TextEncoder(PackedTransformer):
         return {name: ParamSpec((size, self.width), EMBEDDING_INIT) for name, size in sizes.items() if size}
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
-        h, _ = Embedding(len(p["tokens"]["E"]), self.width).forward(p["tokens"], x[x != 0], Ctx())
+        ids, types = self._list_tokens(x)
+        h, _ = Embedding(len(p["tokens"]["E"]), self.width).forward(p["tokens"], ids, Ctx())
         h += p["positions"][self._compute_position_ids(x)]
         if self.token_types:
-            h += p["types"][0]
+            h += p["types"][types]
         return h
 
     def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
+        ids, types = self._list_tokens(x)
         if needs_gradient(g["tokens"], "E"):
-            embed_grad(g["tokens"]["E"], x[x != 0].astype(np.intp), dh)
+            embed_grad(g["tokens"]["E"], ids.astype(np.intp), dh)
         if needs_gradient(g, "positions"):
             embed_grad(g["positions"], self._compute_position_ids(x), dh)
-        if self.token_types:
+        if self.segments:
+            embed_grad(g["types"], types, dh)
+        elif self.token_types:
             g["types"][0] += dh.sum(axis=0)
+
+    def _list_tokens(self, x: Array) -> tuple[Array, Any]:
+        """Return the ID of every non-padding token in the batch, and their token types."""
+        ids = x[x != 0]
+        return (abs(ids), (ids < 0).astype(np.intp)) if self.segments else (ids, 0)
 
     def _compute_position_ids(self, x: Array) -> Array:
         """Return the position embedding index of every non-padding token in the batch, as one flat array."""
@@ -221,6 +232,8 @@ def find_column_encoders(net: Layer, in_shape: Shape) -> dict[str, tuple[str, st
     while isinstance(net, Sequential) and net.layers:
         name, net, _ = next(net.children(in_shape))
         prefix += f"{name}/"
+    if isinstance(net, TextReader) and isinstance(in_shape, Inputs):
+        return {part.name: (f"{prefix}body/", part.name) for part in in_shape.parts}
     if not isinstance(net, Graph) or not isinstance(in_shape, Inputs):
         return {}
     columns = {(span.start, span.stop): part.name for part, span in in_shape.iter_column_slices()}

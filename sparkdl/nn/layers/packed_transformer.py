@@ -31,7 +31,8 @@ from sparkdl.ops.embedding import embed_grad
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.scratch import allocate_aligned
 
-POOLINGS = ("mean", "cls", "max", "mean_sqrt_len_tokens", "weightedmean", "lasttoken")
+POOLINGS = ("mean", "cls", "max", "mean_sqrt_len_tokens", "weightedmean", "lasttoken", "mean_after_cls")
+NO_POOLING = "none"
 RELATIVE_BUCKETS = 32
 ACTIVATIONS: dict[str, Layer] = {"gelu": GELU(), "gelu_tanh": GELU(tanh=True), "relu": ReLU()}
 # An MLP's hidden activations and their gradient are new arrays, which these layers overwrite.
@@ -68,7 +69,8 @@ class PackedTransformer(Layer):
         dropout: Dropout rate on the embeddings and on the outputs of the attention and the MLP.
         pooling: "mean" or "max" over the tokens, "cls" for the first token, "lasttoken", "mean_sqrt_len_tokens" for
             the sum over the square root of the length, or "weightedmean" for weights that grow with the position.
-            Several modes, such as "cls+mean", are concatenated.
+            "mean_after_cls" leaves out the first token. Several modes, such as "cls+mean", are concatenated. "none"
+            gives a vector for each token, and zeros after a sample's last token.
         normalize: Whether to scale the output to unit length.
         lora_rank: If positive, each weight W of the blocks acts as `W + 2 A B`, with adapters of this rank (Hu et al.
             2021, arXiv:2106.09685). B starts at zero.
@@ -104,7 +106,7 @@ class PackedTransformer(Layer):
             if getattr(self, name):
                 check_positive(owner, name, getattr(self, name))
         check_choice(owner, "activation", self.activation, tuple(ACTIVATIONS))
-        for mode in str(self.pooling).split("+"):
+        for mode in str(self.pooling).split("+") if self.pooling != NO_POOLING else ():
             check_choice(owner, "pooling", mode, POOLINGS)
         Dropout(self.dropout)  # checks the rate
         if self.width % self.heads:
@@ -150,9 +152,10 @@ class PackedTransformer(Layer):
         return (self.width * len(self.pooling.split("+")),)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        self._compute_max_tokens_per_sample(in_shape)
+        tokens = self._compute_max_tokens_per_sample(in_shape)
         (size,) = self._pooled_shape if self.head is None else self.head.out_shape(self._pooled_shape)
-        return (min(size, self.output_dim or size),)
+        size = min(size, self.output_dim or size)
+        return (tokens, size) if self.pooling == NO_POOLING else (size,)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         specs = self._declare_embedding_params(in_shape)
@@ -190,7 +193,7 @@ class PackedTransformer(Layer):
                 lengths[rows],
                 _create_chunk_context(ctx, seed, keep_cache=ctx.keep and (budget >= 0 or not chunks)),
             )
-            y[rows] = run.forward(p, self._embed_tokens(p, x[rows]))
+            y[run.locate_outputs(rows)] = run.forward(p, self._embed_tokens(p, x[rows]))
             chunks.append(_SequenceChunk(rows, seed, run.tape or None))
         return y, (x, lengths, chunks)
 
@@ -206,7 +209,7 @@ class PackedTransformer(Layer):
                 run.forward(p, self._embed_tokens(p, x[rows]))
             else:
                 run.tape = list(tape)
-            drows = self._backprop_embedding(p, x[rows], run.backward(p, dy[rows], g), g, ctx)
+            drows = self._backprop_embedding(p, x[rows], run.backward(p, dy[run.locate_outputs(rows)], g), g, ctx)
             if drows is not None:
                 dx[rows] = drows
         return dx
@@ -253,6 +256,12 @@ class _TransformerPass:
         self.tape = list[Any]()
         self.bias: Array | None = None  # of the attention scores (heads, T, T), for the longest sequence
         self.dbias: Array | None = None
+
+    def locate_outputs(self, rows: Array) -> tuple[Array, ...]:
+        """Return the index of the results in the batch's output, given the sequences' positions in the batch."""
+        if self.net.pooling != NO_POOLING:
+            return (rows,)
+        return np.repeat(rows, self.lengths), np.arange(self.lengths.sum()) - np.repeat(self.starts, self.lengths)
 
     def forward(self, p: Params, h: Array) -> Array:
         """Run the transformer blocks on the token embeddings `h` (tokens, width). Return one vector per sequence."""
@@ -370,6 +379,8 @@ class _TransformerPass:
             start = rows.stop
 
     def _pool_tokens(self, h: Array) -> Array:
+        if self.net.pooling == NO_POOLING:
+            return h
         skipped = np.minimum(self.net.prompt_tokens, self.lengths - 1)
         spans = [slice(*span) for span in zip(self.starts + skipped, self.starts + self.lengths, strict=True)]
         parts, choices = [], []
@@ -389,11 +400,13 @@ class _TransformerPass:
         position = np.arange(len(start)) - start
         if mode in ("cls", "lasttoken"):
             return np.asarray(position == (first if mode == "cls" else length - 1))
-        weights = (position >= first) * (position + 1 if mode == "weightedmean" else 1)
-        total = np.repeat(np.add.reduceat(weights, self.starts), self.lengths)
+        weights = (position >= first + (mode == "mean_after_cls")) * (position + 1 if mode == "weightedmean" else 1)
+        total = np.repeat(np.add.reduceat(weights, self.starts).clip(1), self.lengths)
         return np.asarray(weights / (np.sqrt(total) if mode == "mean_sqrt_len_tokens" else total))
 
     def _backprop_pooling(self, dy: Array) -> Array:
+        if self.net.pooling == NO_POOLING:
+            return dy
         choices = self.tape.pop()
         dh = np.zeros((self.lengths.sum(), self.net.width), dy.dtype)
         for mode, choice, d in zip(self.net.pooling.split("+"), choices, np.hsplit(dy, len(choices)), strict=True):

@@ -1,8 +1,9 @@
-"""The loss of semantic segmentation: a classification loss at every pixel."""
+"""Losses with one class per position: at every pixel of an image, or at every step of a sequence."""
 
 from __future__ import annotations
 
 import math
+from abc import abstractmethod
 from dataclasses import KW_ONLY, dataclass, field
 
 import numpy as np
@@ -13,7 +14,34 @@ from sparkdl.nn.losses.basic import Loss, SoftmaxCrossEntropy, check_target_coun
 
 
 @dataclass(frozen=True)
-class PerPixel(Loss):
+class PerPosition(Loss):
+    """Base class of the losses that apply `loss` to every position with a label, and average over those positions."""
+
+    target = "classes"
+    from_logits = True
+
+    loss: Loss = field(default_factory=SoftmaxCrossEntropy)
+
+    def __post_init__(self) -> None:
+        if self.loss.target != "classes":
+            raise InvalidValueError(
+                f"{type(self).__name__} needs a loss of classes; got {self.loss}. Use that loss directly."
+            )
+
+    @abstractmethod
+    def select_labeled(self, z: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array]:
+        """Return the logits (M, K) and classes of the labeled positions, each with the weight of its row."""
+
+    def to_predictions(self, z: Array) -> Array:
+        logits = self._put_classes_last(z)
+        return self.loss.to_predictions(logits.reshape(-1, logits.shape[-1])).reshape(logits.shape)
+
+    def _put_classes_last(self, z: Array) -> Array:
+        return z
+
+
+@dataclass(frozen=True)
+class PerPixel(PerPosition):
     """Applies a classification loss to every pixel, and averages over the labeled pixels of a minibatch.
 
     A fit on masks wraps its loss in this one. Metrics then count pixels instead of rows.
@@ -25,16 +53,8 @@ class PerPixel(Loss):
         channels_first: Whether the logits are (N, K, H, W), as in PyTorch. Predictions keep their shape.
     """
 
-    target = "classes"
-    from_logits = True
-
-    loss: Loss = field(default_factory=SoftmaxCrossEntropy)
     _: KW_ONLY
     channels_first: bool = False
-
-    def __post_init__(self) -> None:
-        if self.loss.target != "classes":
-            raise InvalidValueError(f"PerPixel needs a loss of classes; got {self.loss}. Use that loss directly.")
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
@@ -42,12 +62,16 @@ class PerPixel(Loss):
         loss, weight, labeled = self.loss(*self.select_pixels(z, y, w))
         return loss, weight, self.restore_pixels(labeled, y)
 
+    def select_labeled(self, z: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array]:
+        return self.select_pixels(z, y, resolve_sample_weights(w, len(y)) * math.prod(y.shape[1:]))
+
     def select_pixels(self, z: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array]:
         """Return the logits (M, K), classes and weights of the labeled pixels. They share their row's weight."""
         index = np.flatnonzero(y >= 0)
         pixels = math.prod(y.shape[1:])
         weights = np.repeat(resolve_sample_weights(w, len(y)) / pixels, pixels)
-        return self._flatten(z).take(index, axis=0), y.take(index), weights.take(index)
+        logits = self._put_classes_last(z)
+        return logits.reshape(-1, logits.shape[3]).take(index, axis=0), y.take(index), weights.take(index)
 
     def restore_pixels(self, labeled: Array, y: Array) -> Array:
         """Convert gradients (M, K) of the labeled pixels to the shape of the logits. The other pixels get zeros."""
@@ -55,9 +79,6 @@ class PerPixel(Loss):
         dz[np.flatnonzero(y >= 0)] = labeled
         dz = dz.reshape(*y.shape, labeled.shape[1])
         return np.moveaxis(dz, 3, 1) if self.channels_first else dz
-
-    def to_predictions(self, z: Array) -> Array:
-        return self.loss.to_predictions(self._flatten(z)).reshape(len(z), *self.infer_prediction_shape(z.shape[1:]))
 
     def infer_prediction_shape(self, out_shape: Shape) -> Shape:
         return (*out_shape[1:], out_shape[0]) if self.channels_first else out_shape
@@ -80,6 +101,46 @@ class PerPixel(Loss):
             )
         self.loss.check_shapes(shape[2:], classes)
 
-    def _flatten(self, z: Array) -> Array:
-        z = np.moveaxis(z, 1, 3) if self.channels_first else z
-        return z.reshape(-1, z.shape[3])
+    def _put_classes_last(self, z: Array) -> Array:
+        return np.moveaxis(z, 1, 3) if self.channels_first else z
+
+
+@dataclass(frozen=True)
+class PerStep(PerPosition):
+    """Applies a classification loss to every word or time step, and averages over the labeled steps of a minibatch.
+
+    A fit on lists of classes wraps its loss in this one. Metrics then count steps instead of rows.
+
+    Shapes: logits and predictions (N, T, K); targets (N, S), integers in [0, K), or negative to be ignored. Steps
+    beyond the shorter of T and S are ignored.
+
+    Args:
+        loss: The loss of one step's logits (K,).
+        tags: The name of each class, from which `EntityF1` reads the entities.
+    """
+
+    _: KW_ONLY
+    tags: tuple[str, ...] = ()
+
+    def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        check_target_count("PerStep", z, y)
+        loss, weight, labeled = self.loss(*self.select_labeled(z, y, w))
+        dz = np.zeros_like(z)
+        dz[self.find_labeled(z, y)] = labeled
+        return loss, weight, dz
+
+    def select_labeled(self, z: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array]:
+        rows, steps = self.find_labeled(z, y)
+        return z[rows, steps], y[rows, steps], resolve_sample_weights(w, len(y))[rows]
+
+    def find_labeled(self, z: Array, y: Array) -> tuple[Array, ...]:
+        """Return the row (M,) and the step (M,) of each label that has logits."""
+        return np.nonzero(y[:, : z.shape[1]] >= 0)
+
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+        if len(out_shape) != 2 or out_shape[1] != (classes or out_shape[1]):
+            raise InvalidValueError(
+                f"One class per step needs outputs (steps, {classes or 'classes'}); the net gives {tuple(out_shape)}. "
+                "Use lstm_classifier or a pretrained model, or end in a Dense layer after return_sequences=True."
+            )
+        self.loss.check_shapes(out_shape[1:], classes)

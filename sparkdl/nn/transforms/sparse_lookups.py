@@ -61,7 +61,7 @@ class _EmbeddingIndexTracer:
             chosen: Array = layer.forward({}, input_positions[None], Ctx())[0][0]
             return chosen
         flat = input_positions.reshape(-1)
-        layer_tables = {} if isinstance(layer, Container) else layer.declare_embedding_lookups(input_positions.shape)
+        layer_tables = layer.declare_embedding_lookups(input_positions.shape)
         for name, positions in layer_tables.items():
             self.tables.setdefault(path + name, set()).update(flat[list(positions)].tolist())
         self.mark_non_index_inputs(np.delete(flat, [i for positions in layer_tables.values() for i in positions]))

@@ -101,6 +101,13 @@ def trim_padding(net: Layer) -> Layer:
     return replace(net, trim="start" if is_leading else "both")
 
 
+def keep_steps(net: Layer) -> Layer:
+    """Make a sequence network of the zoo classify every step instead of the whole sequence."""
+    assert isinstance(net, Sequential)
+    layers = [replace(layer, return_sequences=True) if isinstance(layer, LSTM) else layer for layer in net.layers]
+    return Sequential([layer for layer in layers if not isinstance(layer, GlobalAvgPool)])
+
+
 def _build_input_layers(
     model_name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: Padding
 ) -> tuple[list[Layer], float | None]:

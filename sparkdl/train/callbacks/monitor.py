@@ -19,6 +19,7 @@ HIGHER_IS_BETTER = (
     "accuracy",
     "auc",
     "average_precision",
+    "entity_f1",
     "f1",
     "hit_rate",
     "iou_binary",

@@ -15,6 +15,7 @@ from sparkdl.train.metrics.classification import (
     RecallAtK,
     TopKAccuracy,
 )
+from sparkdl.train.metrics.entities import EntityF1
 from sparkdl.train.metrics.metric_set import (
     METRICS,
     MetricSet,
@@ -43,6 +44,7 @@ __all__ = [
     "ConfusionMatrix",
     "Coverage",
     "Deviance",
+    "EntityF1",
     "LogLoss",
     "MatchAccuracy",
     "MeanAbsoluteError",

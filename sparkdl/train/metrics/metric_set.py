@@ -14,7 +14,17 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import AsinhScaled, BinaryCrossEntropy, InBatchContrastive, Loss, PerPixel, Standardized, unwrap_loss
+from sparkdl.nn import (
+    AsinhScaled,
+    BinaryCrossEntropy,
+    InBatchContrastive,
+    Loss,
+    PerPixel,
+    PerStep,
+    Standardized,
+    unwrap_loss,
+)
+from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics.base import Metric
@@ -31,6 +41,7 @@ from sparkdl.train.metrics.classification import (
     TopKAccuracy,
     TrueClassRankMetric,
 )
+from sparkdl.train.metrics.entities import EntityF1
 from sparkdl.train.metrics.regression import (
     R2,
     Coverage,
@@ -50,6 +61,7 @@ METRICS: dict[str, type[Metric]] = {
     "confusion_matrix": ConfusionMatrix,
     "coverage": Coverage,
     "deviance": Deviance,
+    "entity_f1": EntityF1,
     "f1": F1,
     "log_loss": LogLoss,
     "mae": MeanAbsoluteError,
@@ -170,7 +182,8 @@ class MetricSet:
                 "Remove the metrics."
             )
         for metric in self.metrics:
-            if isinstance(metric, MatchAccuracy) != isinstance(self.loss, InBatchContrastive):
+            lacks_tags = isinstance(metric, EntityF1) and not getattr(self.loss, "tags", ())
+            if lacks_tags or isinstance(metric, MatchAccuracy) != isinstance(self.loss, InBatchContrastive):
                 raise InvalidValueError(
                     f"{metric.name} cannot measure a model with {type(_unwrap_loss(self.loss)).__name__}. Use a metric "
                     f"such as {' or '.join(m.name for m in default_metrics(self.loss))}."
@@ -223,8 +236,9 @@ class MetricSet:
             return
         weights = np.ones(len(z)) if w is None else w.astype(np.float64, copy=False)
         row_loss = self.loss
-        if isinstance(row_loss, PerPixel):
-            z, y, weights = _select_pixels(row_loss, z, y, weights)
+        if isinstance(row_loss, PerPosition):
+            self._update_entities(acc, z, y, weights)
+            z, y, weights = row_loss.select_labeled(z, y, weights)
             row_loss = row_loss.loss
         ignored = getattr(row_loss, "ignore_index", None)
         if ignored is not None:
@@ -242,9 +256,16 @@ class MetricSet:
         """
         acc[1] += w.sum()
         acc[2] += len(pred)
-        if isinstance(self.loss, PerPixel):
-            pred, y, w = _select_pixels(PerPixel(), pred, y, w)  # predictions have their classes last
+        if isinstance(self.loss, PerPosition):
+            self._update_entities(acc, pred, y, w)
+            pred, y, w = type(self.loss)().select_labeled(pred, y, w)  # predictions have their classes last
         self._update_metrics(acc, pred, pred, y, w)
+
+    def _update_entities(self, acc: Array, scores: Array, y: Array, w: Array) -> None:
+        """Update the metric that reads whole sequences instead of single positions."""
+        for metric, sums in self._split_sums_by_metric(acc):
+            if isinstance(metric, EntityF1) and isinstance(self.loss, PerStep):
+                metric.add_sequences(sums, self.loss.tags, scores.argmax(axis=2), y, w)
 
     def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:
         for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
@@ -371,7 +392,7 @@ class MetricSet:
 
     def _get_prediction_shape(self, metric: Metric) -> Shape:
         shape = (1,) if self._is_multilabel(metric) else self.loss.infer_prediction_shape(self.out_shape)
-        return shape[-1:] if isinstance(self.loss, PerPixel) else shape
+        return shape[-1:] if isinstance(self.loss, PerPosition) else shape
 
     def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
         for (_, metric, _), start, stop in zip(
@@ -388,8 +409,3 @@ def _unwrap_loss(loss: Loss) -> Loss:
     """Return the user's loss, without ensemble or standardization wrappers."""
     inner = getattr(loss, "loss", None)
     return _unwrap_loss(inner) if isinstance(inner, Loss) else loss
-
-
-def _select_pixels(loss: PerPixel, z: Array, y: Array, w: Array) -> tuple[Array, Array, Array]:
-    """Select the labeled pixels. Each gets the whole weight of its row, so that a confusion matrix counts pixels."""
-    return loss.select_pixels(z, y, w * math.prod(y.shape[1:]))

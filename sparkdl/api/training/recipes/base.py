@@ -129,7 +129,7 @@ class Recipe(ABC):
         """
         loss = given.loss or choose_task(spec, None).default_loss
         task = choose_task(spec, loss)
-        unlabelled = getattr(loss, "ignore_index", spec.unlabelled if spec.has_masks else None)
+        unlabelled = getattr(loss, "ignore_index", spec.unlabelled if spec.label_position else None)
         spec = replace(spec, target=loss.target, dtype=given.training.dtype, unlabelled=unlabelled)
         spec = spec.restrict_labels(unwrap_loss(loss)).with_augmentations(given.training.augment)
         if spec.label is not None and not (task.needs_label or task.evaluates_label):

@@ -7,7 +7,7 @@ from dataclasses import replace
 from numbers import Number
 from typing import Any
 
-from sparkdl.api.training.presets import Preset
+from sparkdl.api.training.presets import PRETRAINED, Preset
 from sparkdl.api.training.recipes.base import Operation, Recipe
 from sparkdl.api.training.recipes.plain import PlainRecipe
 from sparkdl.config import ModelConfig
@@ -18,7 +18,12 @@ from sparkdl.nn import Sequential
 from sparkdl.tasks import Task
 
 # By `Preset.name`, and by `Task.recipe_name`.
-PRESET_RECIPES = LazyRegistry[Callable[[Preset], Recipe]]({"tabular": "sparkdl.apps.tabular.recipes:TabularRecipe"})
+PRESET_RECIPES = LazyRegistry[Callable[[Preset], Recipe]](
+    {
+        "tabular": "sparkdl.apps.tabular.recipes:TabularRecipe",
+        PRETRAINED: "sparkdl.apps.text.named_models:NamedModelRecipe",
+    }
+)
 TASK_RECIPES = LazyRegistry[Any](
     {
         "denoising": "sparkdl.apps.anomalies.recipe:DenoisingRecipe",
@@ -35,7 +40,7 @@ def choose_recipe(net: Any, task: Task | None = None) -> Recipe:
         recipe: Recipe = TASK_RECIPES[str(task.recipe_name)](task, get_network_options(net))
         return recipe
     if isinstance(net, Preset):
-        return PRESET_RECIPES[net.name](net)
+        return PRESET_RECIPES[net.name if net.name in PRESET_RECIPES else PRETRAINED](net)
     return PlainRecipe(net, name_network(net), get_network_options(net).get("vocabulary") is not None)
 
 

@@ -50,6 +50,7 @@ class PretrainedKind(VariableLengthKind):
     encoder: str = ""
     tune: Literal["frozen", "lora", "full"] = "frozen"
     revision: str = ""
+    head: bool = field(default=False, kw_only=True)
 
     _tuned_dtype = "uint8"  # of the stored inputs of a fine-tuned encoder
 
@@ -131,6 +132,7 @@ class Text(PretrainedKind):
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
             default prompt, if it has one. "" adds none.
+        head: Whether the encoder pools as transformers' classifier does. A fit sets it if the model is the network.
     """
 
     max_length: int = field(default=0, metadata=NATURAL)
@@ -158,7 +160,7 @@ class Text(PretrainedKind):
         return cast("Tokenizer", self.get_encoder().processor)
 
     def _get_load_options(self) -> dict[str, Any]:
-        return {"max_length": self.max_length or None, "prompt": self.prompt}
+        return {"max_length": self.max_length or None, "prompt": self.prompt, "head": "texts" * self.head}
 
     def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
         if is_text(arrow_type) or fits_int64(arrow_type):
@@ -198,6 +200,7 @@ class Image(PretrainedKind):
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
         size: Side length in pixels to which images are resized. 0 means the encoder's own.
+        head: Whether the encoder pools as transformers' classifier does. A fit sets it if the model is the network.
     """
 
     size: int = field(default=0, metadata=NATURAL)
@@ -214,7 +217,7 @@ class Image(PretrainedKind):
             )
 
     def _get_load_options(self) -> dict[str, Any]:
-        return {"image_size": self.size or None}
+        return {"image_size": self.size or None, "head": "images" * self.head}
 
     @property
     def _processor(self) -> ImageProcessor:

@@ -1,0 +1,1 @@
+"""Tagging: one class for each word of a text, or for each step of a recording."""

@@ -1,0 +1,123 @@
+"""The task "tagging", and its predictions: a list of tags, and the entities of a text with their offsets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array, Shape
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io.arrow import is_list
+from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.spec import TAGGING as NAME
+from sparkdl.data.step_labels import measure_lists
+from sparkdl.data.tabular.kinds.tagged_text import TaggedText
+from sparkdl.errors import ConfigError
+from sparkdl.nn import Layer, Loss, PerStep
+from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
+from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
+from sparkdl.tasks.positions import PositionClasses
+from sparkdl.train import Metric
+from sparkdl.train.metrics import Accuracy, EntityF1
+from sparkdl.train.metrics.entities import find_entities
+
+SPAN = pa.struct(
+    {"label": pa.string(), "start": pa.int32(), "end": pa.int32(), "text": pa.string(), "score": pa.float64()}
+)
+
+
+class Tagging(PositionClasses):
+    """Predicts class probabilities (T, K) from a list of T words or steps. The label is a list of T classes."""
+
+    name = NAME
+
+    def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        if len(spec.features) != 1:
+            raise ConfigError(
+                f"Tagging takes one feature column, a list of words or steps; got {list(spec.features)}. Name that "
+                "column alone in data.features."
+            )
+        return spec
+
+    def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
+        inner, data = super().adapt_loss(loss, net, data)
+        return PerStep(inner, tags=tuple(map(str, data.classes))), data
+
+    def choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
+        has_entities = any(str(label).startswith(("B-", "I-", "S-", "U-")) for label in data.classes)
+        return (EntityF1(), Accuracy()) if has_entities else ()
+
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        return StepDecoder(shape, data=data)
+
+    def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
+        index = data.encode_stored_labels(y)
+        return index, (index < len(data.classes)).all(axis=1)
+
+    def analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis:
+        probabilities, actual, _ = PerStep().select_labeled(predicted, data.encode_stored_labels(y), None)
+        summary = analyze_confusion(probabilities, actual, data.classes).summary
+        return ErrorAnalysis(summary | {"unit": "steps"}, np.empty(0, np.intp), [])
+
+
+@dataclass(frozen=True)
+class StepDecoder(Decoder):
+    """Outputs each row's most probable classes. `rows` are the inputs, whose lengths tell steps from padding."""
+
+    reads_rows = True
+
+    data: DataInfo = field(kw_only=True)
+    rows: pa.Array | None = field(default=None, kw_only=True)
+
+    @property
+    def _text_kind(self) -> TaggedText | None:
+        kind = self.data.spec.columns.get(self.data.spec.features[0])
+        return kind if isinstance(kind, TaggedText) else None
+
+    def for_rows(self, rows: pa.RecordBatch) -> Decoder:
+        return replace(self, rows=get_decoded_column(rows, self.data.spec.features[0]))
+
+    def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
+        tags = {"prediction": pa.list_(LABEL_TYPES[type(self.data.classes[0])])}
+        return tags if self._text_kind is None else tags | {"spans": pa.list_(SPAN)}
+
+    def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
+        types = self.get_column_types(outputs)
+        columns = {"prediction": pa.array(list(self._iter_tags(y)), types["prediction"])}
+        if outputs.spans and "spans" in types:
+            columns["spans"] = pa.array(list(self._iter_spans(y)), types["spans"])
+        return columns
+
+    def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
+        is_raw_text = self._text_kind is not None and self.rows is not None and not is_list(self.rows.type)
+        return np.fromiter(self._iter_spans(y) if is_raw_text else self._iter_tags(y), object, len(y))
+
+    def _iter_tags(self, y: Array) -> Iterator[list[Any]]:
+        """Yield each row's tags, with None for the steps that the network has no room for."""
+        lengths = (~np.isnan(y[..., 0])).sum(axis=1)
+        if self.rows is not None and is_list(self.rows.type):
+            lengths = measure_lists(self.rows)
+        for tags, length in zip(np.array(self.data.classes)[y.argmax(axis=2)].tolist(), lengths, strict=True):
+            cut = [None] * (length - len(tags))
+            yield cut + tags[max(len(tags) - length, 0) :] if self.data.spec.pad else tags[:length] + cut
+
+    def _iter_spans(self, y: Array) -> Iterator[list[dict[str, Any]]]:
+        """Yield each text's entities. The score is the mean probability of an entity's tags."""
+        assert self._text_kind is not None
+        assert self.rows is not None
+        texts = self._text_kind.split_texts(self.rows)
+        for (text, _, _, offsets), tags, scores in zip(texts, self._iter_tags(y), y.max(axis=2), strict=True):
+            spans = []
+            for label, first, stop in find_entities(list(map(str, tags))):
+                start = int(offsets[first, 0])
+                end = int(offsets[stop - 1, 1])
+                score = float(scores[first:stop].mean())
+                spans.append({"label": label, "start": start, "end": end, "text": text[start:end], "score": score})
+            yield spans
+
+
+TAGGING = Tagging()

@@ -1,0 +1,147 @@
+"""Finished classifiers in the format of transformers: loading one as a model, and saving a model as one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._typing import Array
+from sparkdl.api.inference.embeddings import get_encoder
+from sparkdl.api.model import TrainedModel
+from sparkdl.apps.text.networks import build_named_model
+from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
+from sparkdl.data.spec import TAGGING
+from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
+from sparkdl.data.tabular.kinds.pretrained import Image, select_pretrained
+from sparkdl.data.text.encoders import declare_model_columns, drop_fine_tuned_encoder_weights, load_encoders
+from sparkdl.errors import ConfigError
+from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.nn.transforms.features import find_linear_head
+from sparkdl.nn.transforms.transfer import pack_parameters
+from sparkdl.pretrained.heads import OutputLayer, find_head
+from sparkdl.pretrained.loading import read_model_config
+from sparkdl.tasks.registry import attach_task, choose_task
+
+SINGLE_LABEL = "single_label_classification"
+MULTI_LABEL = "multi_label_classification"
+REGRESSION = "regression"
+
+
+def from_pretrained(
+    name: str | os.PathLike[str],
+    features: str | Sequence[str],
+    *,
+    label: str = "label",
+    revision: str = "",
+    max_length: int = 0,
+) -> TrainedModel:
+    """Load a finished text classifier, tagger, reranker or image classifier of transformers as a model.
+
+    The probabilities are those of transformers' `pipeline`. A reranker has one output, the probability of a match.
+
+    Args:
+        name: A name on the Hugging Face Hub, or a folder, locally or on a store.
+        features: The column of texts, lists of words or image files, or two columns of texts for a pair.
+        label: The column that `evaluate` and further training read the labels from.
+        revision: Branch, tag or commit on the Hub. Defaults to the main branch.
+        max_length: Token count at which a text is truncated, or of a tagger's windows. 0 means the model's limit.
+
+    Returns:
+        A model with the checkpoint's class names. To train it further, pass it to `fit` as `weights`.
+
+    Raises:
+        ConfigError: If the model is unknown, unsupported or has no such head, or the features do not suit it.
+
+    Example:
+        >>> import sparkdl
+        >>> model = sparkdl.from_pretrained("dslim/bert-base-NER", "text")  # doctest: +SKIP
+        >>> model.predict_labels(["Ada lives in Rome"])[0][1]["text"]  # doctest: +SKIP
+        'Rome'
+    """
+    name = os.fspath(name)
+    config = read_model_config(name, revision)
+    if (head := find_head(config)) is None:
+        raise ConfigError(
+            f"from_pretrained needs a classifier of texts, tokens or images; {name!r} is a "
+            f"{' and '.join(config.get('architectures') or ['model without a head'])}. Train a head with "
+            f"sparkdl.fit(df, {name!r}, label=...), or compute embeddings with sparkdl.pretrained.load."
+        )
+    spec = DataSpec(features, label, missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
+    options = {"tune": "full", "revision": revision, "max_length": max_length}
+    spec = load_encoders(declare_model_columns(spec, name, options))
+    encoder = select_pretrained(spec.columns)[spec.features[0]].get_encoder()
+    assert encoder.output_layer is not None
+    loss, info = _describe_data(spec, encoder.output_layer)
+    net = build_named_model(info, info.shape, len(encoder.output_layer.b))
+    task = choose_task(info.spec, loss)
+    loss, info = task.adapt_loss(loss, net, info)
+    model = nn.Model(net, loss, info.shape)
+    (prefix,) = find_encoders(net, info.shape)
+    weights = {prefix + key: value for key, value in encoder.weights.items()}
+    weights |= {f"{find_linear_head(net)}{key}": getattr(encoder.output_layer, key) for key in ("W", "b")}
+    metrics = task.choose_metrics_for_data(info) or task.choose_metrics(loss)
+    params = pack_parameters(model, weights, np.dtype(np.float32))
+    return TrainedModel(model, params, drop_fine_tuned_encoder_weights(info), metrics)
+
+
+def _describe_data(spec: DataSpec, output: OutputLayer) -> tuple[nn.Loss, DataInfo]:
+    """Return the loss that a head implies, and a description of its columns without any rows."""
+    count = len(output.labels)
+    labels = None
+    loss: nn.Loss
+    if output.problem == REGRESSION:
+        loss = nn.MSE()
+    elif output.problem == MULTI_LABEL or count == 1:
+        loss = nn.BinaryCrossEntropy()
+        spec = replace(spec, tags=output.labels if count > 1 else ())  # type: ignore[arg-type]
+    else:
+        loss = nn.SoftmaxCrossEntropy()
+        labels = LabelMap(output.labels)
+    spec = replace(spec, target=loss.target, standardize_target=False)
+    spec = attach_task(spec, choose_task(spec, loss))
+    no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
+    source: ColumnSource = "image" if isinstance(spec.columns[spec.features[0]], Image) else "text"
+    columns = [TableColumn(name, spec.columns[name], source) for name in spec.features]
+    encoder = TableEncoder(tuple(column.kind.fit(column, no_stats) for column in columns))
+    target_shape = (1,) if spec.has_steps else (count,) * (labels is None and count > 1)
+    return loss, DataInfo(spec, encoder.shape, target_shape, (), (), encoder, labels)
+
+
+def save_pretrained(model: TrainedModel, path: str | os.PathLike[str], overwrite: bool) -> None:
+    """Write a model with its head for transformers. See `TrainedModel.save_pretrained`."""
+    encoders = model.data.encoders
+    column = model.data.spec.features[0]
+    weights = {**model.model.layout.view_by_name(model.params), **model.model.layout.constants}
+    last = find_linear_head(model.model.net)
+    has_head = column in encoders and encoders[column].head and last is not None
+    if not has_head or model.model.net != build_named_model(model.data, model.data.shape, model.model.out_shape[-1]):
+        raise ConfigError(
+            "transformers can load only a model whose network is a pretrained model, as in sparkdl.fit(df, "
+            '"distilbert/distilbert-base-uncased", label=...); this model has another head. To save the encoder of a '
+            "column without the head, call model.get_encoder().export(path). For a PyTorch module, call "
+            "model.to_torch().save_pretrained(path)."
+        )
+    output = _describe_output(model, np.asarray(weights[f"{last}W"]), weights[f"{last}b"])
+    get_encoder(model._scorer, column).export_with_head(path, output, overwrite)
+
+
+def _describe_output(model: TrainedModel, W: Array, b: Array) -> OutputLayer:
+    """Return the output layer with its labels. That of a regression also undoes the scaling of the targets."""
+    loss = model.model.loss
+    if model.classes:
+        return OutputLayer(W, b, model.classes, None if model.data.spec.has_steps else SINGLE_LABEL)
+    labels = model.targets or (model.data.spec.label_columns if len(b) == 1 else tuple(range(len(b))))
+    if model._scorer.predicts_probabilities:
+        return OutputLayer(W, b, labels, MULTI_LABEL)
+    below, shift, above = loss.to_predictions(np.outer([-1.0, 0.0, 1.0], np.ones(len(b)))).reshape(3, -1)
+    scale = above - shift
+    if not np.allclose(shift - below, scale):
+        raise ConfigError(
+            f"The regression heads of transformers are linear, but {type(loss).__name__} transforms the outputs. Train "
+            'with the loss "mse".'
+        )
+    return OutputLayer((W * scale).astype(np.float32), (b * scale + shift).astype(np.float32), labels, REGRESSION)

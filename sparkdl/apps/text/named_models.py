@@ -1,0 +1,74 @@
+"""A pretrained model as the network of a fit: `fit(df, "distilbert/distilbert-base-uncased", label="topic")`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from sparkdl.api.training.presets import Preset
+from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
+from sparkdl.apps.text import finetuning_defaults
+from sparkdl.apps.text.networks import build_named_model
+from sparkdl.config import ModelConfig
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.text.encoders import declare_model_columns
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.holdout import fill_validation
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.sources import Source
+from sparkdl.nn import Loss
+from sparkdl.train import Metric
+
+BATCH = 16
+MIN_UPDATES = 100
+MAX_EPOCHS = 10
+
+
+@dataclass(frozen=True)
+class NamedModel(Preset):
+    """The Hub name or the folder of a pretrained model. `args` are those of `config.choices.describe_pretrained`."""
+
+    name: str = field(kw_only=True)  # type: ignore[misc]
+
+    @property
+    def sizes_network(self) -> bool:
+        return True
+
+    def apply_preprocessing_defaults(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        return fill_validation(declare_model_columns(spec, self.name, self.args), has_validation_set)
+
+    def choose_network_arguments(self, info: DataInfo) -> dict[str, Any]:
+        return ModelConfig(self.name, args=self.args).builder_arguments
+
+
+@dataclass(frozen=True)
+class NamedModelRecipe(Recipe):
+    """Fine-tunes a pretrained model with the head that transformers would give it."""
+
+    preset: NamedModel
+
+    operations = frozenset({"large batches", "ensembles", "distillation"})
+
+    def name_rule(self, spec: DataSpec) -> Source:
+        return finetuning_defaults.SOURCE
+
+    def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        return self.preset.apply_preprocessing_defaults(spec, has_validation_set)
+
+    def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
+        training = apply_defaults(given.training, batch_size=BATCH)
+        epochs = math.ceil(MIN_UPDATES * training.batch_size / info.train_rows)
+        training = apply_defaults(training, epochs=min(max(epochs, finetuning_defaults.EPOCHS), MAX_EPOCHS))
+        net = build_named_model(info, info.shape, 1)
+        return finetuning_defaults.fill_finetuning_defaults(net, info, given._replace(training=training))
+
+    def build_network(self, info: DataInfo, origin: Origin) -> Any:
+        return partial(build_named_model, info)
+
+    def choose_search_metric(
+        self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
+    ) -> tuple[str | None, Metric | None]:
+        return None if varies_loss(searched_keys) else "val_loss", None

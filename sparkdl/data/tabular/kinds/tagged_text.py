@@ -1,0 +1,79 @@
+"""The column kind of a tagger with a pretrained model: a list of words, or a text that the tokenizer splits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.kinds import base
+from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
+from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, Text
+from sparkdl.data.text.values import Payloads
+from sparkdl.errors import InvalidValueError
+from sparkdl.inputs import BAG_ENTRY, Input
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained.tokenizer import TokenizedWords
+
+
+@dataclass(frozen=True)
+class TaggedText(Text):
+    """A list of words or a string of any length, in which a pretrained model tags every word.
+
+    A fit gives this kind to the feature of the task "tagging". The arguments are those of `Text`, and `max_length` is
+    the length of a window.
+    """
+
+    head: bool = field(default=True, kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not self.is_fine_tuned:
+            raise InvalidValueError(f'A tagged text needs an encoder, with tune "full" or "lora"; got {self.tune!r}.')
+
+    def _get_load_options(self) -> dict[str, Any]:
+        return super()._get_load_options() | {"head": "words"}
+
+    def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
+        element = arrow_type.value_type if is_list(arrow_type) else arrow_type
+        if is_text(element) or pa.types.is_null(element):
+            return "text"
+        raise base.build_type_error(name, arrow_type, "strings or lists of words")
+
+    def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return _TaggedTextEncoder(column, **super().fit(column, stats).export_fitted_state())
+
+    def restore(self, column: TableColumn, state: base.State) -> Feature:
+        return _TaggedTextEncoder(column, **state)
+
+    def split_texts(self, values: pa.Array) -> Iterator[TokenizedWords]:
+        """Tokenize each string or list of words. A value that is neither has no words."""
+        tokenizer = self.get_tokenizer()
+        return (tokenizer.split_words(value if isinstance(value, str | list) else "") for value in values.to_pylist())
+
+    def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
+        payloads = []
+        for words in self.split_texts(values):
+            entries = np.empty(len(words.ids), BAG_ENTRY)
+            entries["index"] = words.ids
+            entries["weight"] = np.bincount(words.first_tokens, minlength=len(entries))
+            payloads.append(entries.tobytes() if len(words.first_tokens) else b"")
+        return Payloads(payloads, payloads)
+
+
+class _TaggedTextEncoder(PretrainedFeatureEncoder):
+    """Produces the input of `nn.WordEncoder`, which is the stored value."""
+
+    @property
+    def input_spec(self) -> Input:
+        return replace(super().input_spec, shape=(1,), sparse=True)
+
+    def encode(self, stored: Array) -> Array:
+        return stored[:, None]

@@ -1,0 +1,138 @@
+"""Layers that arrange the tokens of a row for a `TextEncoder`: two texts as one sequence, or words in windows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.inputs import SparseVectorBatch, concatenate_padded
+from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
+from sparkdl.nn.gradients import Grads
+from sparkdl.nn.layer import Ctx, Layer, Params
+
+TOKEN_TABLE = "tokens/E"
+MIN_LENGTH = 4  # the special tokens of a pair
+WINDOW_STRIDE = 0.75  # as a share of a window's tokens
+
+
+@dataclass(frozen=True)
+class TextReader(Container):
+    """Base class of the layers whose `body`, a `TextEncoder`, reads sequences of at most `length` tokens."""
+
+    body: Layer
+    length: int
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.length, int) or self.length < MIN_LENGTH:
+            raise InvalidValueError(f"{type(self).__name__}: length must be at least {MIN_LENGTH}; got {self.length}.")
+
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
+        yield NamedSublayer("body", self.body, (self.length,))
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return self.body.out_shape((self.length,))
+
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+        return {f"body/{TOKEN_TABLE}": range(in_shape[0])}
+
+
+@dataclass(frozen=True)
+class PairEncoder(TextReader):
+    """Joins two tokenized texts into one sequence, as a cross-encoder reads them. The longer text loses its end first.
+
+    Shapes: input (N, 2 L), with each text's padded token IDs and special tokens; output as that of `body`.
+
+    Args:
+        body: The `TextEncoder`. If it has `segments`, the second text gets the second token type.
+        length: Largest token count of the pair.
+        separators: Number of separator tokens between the texts: 1 in BERT, and 2 in RoBERTa.
+    """
+
+    separators: int = 1
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        joined = np.zeros((len(x), self.length), np.int64)
+        for row, first, second in zip(joined, *np.hsplit(x, 2), strict=True):
+            tokens = self._join(first[first != 0], second[second != 0])
+            row[: len(tokens)] = tokens
+        return run_forward(self.body, p["body"], joined, ctx.for_sublayer("body"))
+
+    def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        return run_backward(self.body, p["body"], cache, dy, g["body"], ctx.for_sublayer("body", False))
+
+    def _join(self, first: Array, second: Array) -> Array:
+        if len(second) < 2:
+            return first
+        start, separator = second[0], second[-1]
+        first = first[1:-1]
+        second = second[1:-1]
+        room = self.length - 2 - self.separators
+        share = (room + (len(first) > len(second))) // 2
+        first = first[: max(share, room - len(second))]
+        second = second[: room - len(first)]
+        sign = -1 if getattr(self.body, "segments", False) else 1
+        return np.concatenate([[start], first, [separator] * self.separators, sign * second, [sign * separator]])
+
+
+@dataclass(frozen=True)
+class WordEncoder(TextReader):
+    """Gives each word of a text the hidden state of its first token. The text may have any length.
+
+    A long text is read in overlapping windows, and a token takes its state from the window in whose middle it lies.
+
+    Shapes: input (N, 1), a sparse vector for each text. Its indices are the token IDs, with a special token at both
+    ends, and its weights count the words that begin at each token. Output (N, most words, width), padded with zeros.
+
+    Args:
+        body: A `TextEncoder` with the pooling "none".
+        length: Largest token count of a window.
+    """
+
+    has_varying_outputs = True
+
+    def measure_outputs(self, x: Array) -> Array:
+        return np.array([len(first_tokens) for _, first_tokens in _iter_texts(x)], np.intp)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        windows = [np.zeros((0, 1), np.intp)]
+        places = [np.zeros((4, 0), np.intp)]  # of each word: its row and position, and its window and token
+        count = 0
+        for row, (tokens, first_tokens) in enumerate(_iter_texts(x)):
+            own, window, token = self._cut_windows(tokens, first_tokens)
+            places.append(np.stack([np.full_like(token, row), np.arange(len(token)), count + window, token]))
+            windows.append(own)
+            count += len(own)
+        rows, positions, window, token = np.hstack(places)
+        h, cache = run_forward(self.body, p["body"], concatenate_padded(windows), ctx.for_sublayer("body"))
+        y = np.zeros((len(x), positions.max(initial=0) + 1, h.shape[2]), h.dtype)
+        y[rows, positions] = h[window, token]
+        return y, (h.shape, (window, token), (rows, positions), cache)
+
+    def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        shape, sources, words, inner = cache
+        dh = np.zeros(shape, dy.dtype)
+        np.add.at(dh, sources, dy[words])  # a word without tokens shares the next token
+        return run_backward(self.body, p["body"], inner, dh, g["body"], ctx.for_sublayer("body", False))
+
+    def _cut_windows(self, tokens: Array, wanted: Array) -> tuple[Array, Array, Array]:
+        """Return the windows (W, length or less) of one text, and the window and position of each `wanted` token."""
+        if len(tokens) <= self.length:
+            return tokens[None], np.zeros_like(wanted), wanted
+        last = len(tokens) - self.length
+        starts = np.append(np.arange(0, last, int(WINDOW_STRIDE * (self.length - 2))), last)
+        windows = tokens[starts[:, None] + np.arange(self.length)]
+        windows[:, [0, -1]] = tokens[[0, -1]]
+        window = np.searchsorted((starts[:-1] + starts[1:] + self.length) // 2, wanted, side="right")
+        return windows, window, wanted - starts[window]
+
+
+def _iter_texts(x: Array) -> Iterator[tuple[Array, Array]]:
+    """Yield each text's token IDs, and the position of each word's first token."""
+    texts = SparseVectorBatch.deserialize_vectors(x[:, 0])
+    for start, stop in zip(texts.offsets[:-1], texts.offsets[1:], strict=True):
+        yield texts.indices[start:stop], np.repeat(np.arange(stop - start), texts.weights[start:stop].astype(np.intp))

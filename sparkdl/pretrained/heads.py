@@ -1,0 +1,122 @@
+"""The task heads of transformers' classifiers and taggers: their layers, their tensors and their labels.
+
+A head's hidden layer belongs to the encoder. Its last layer is the output layer of the model.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._typing import Array, Label
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.pretrained.architectures import ARCHITECTURES, Config, TensorMapping
+
+CLASS_SUFFIXES = {"texts": "SequenceClassification", "words": "TokenClassification", "images": "ImageClassification"}
+INITIAL_STD = 0.02  # of a hidden layer that the checkpoint lacks
+
+
+class Layout(NamedTuple):
+    """The pooling of a classifier, and the Hugging Face modules of its output layer and of any hidden layer."""
+
+    pooling: str = "cls"
+    output: str = "classifier"
+    hidden: str = ""
+    activation: nn.Layer = nn.Tanh()
+
+
+ROBERTA = Layout(output="classifier.out_proj", hidden="classifier.dense")
+LAYOUTS = {  # by model_type
+    "bert": Layout(hidden="pooler.dense"),
+    "distilbert": Layout(hidden="pre_classifier", activation=nn.ReLU()),
+    "roberta": ROBERTA,
+    "xlm-roberta": ROBERTA,
+    "mpnet": ROBERTA,
+    "resnet": Layout(output="classifier.1"),
+    "vit": Layout(),
+    "dinov2": Layout(pooling="cls+mean_after_cls"),
+}
+
+
+class OutputLayer(NamedTuple):
+    """The weights W (D, K) and the bias b (K,) of a head's last layer, with the K labels and the `problem_type`."""
+
+    W: Array
+    b: Array
+    labels: tuple[Label, ...]
+    problem: str | None
+
+
+def find_head(config: Config) -> str | None:
+    """Return what the model of a config.json classifies: "texts", "words" or "images", or None without such a head."""
+    classes = tuple(config.get("architectures") or ())
+    return next((head for head, suffix in CLASS_SUFFIXES.items() if any(c.endswith(suffix) for c in classes)), None)
+
+
+def get_layout(config: Config, head: str) -> Layout:
+    """Return the layout of one of an architecture's heads."""
+    return Layout(pooling="none") if head == "words" else LAYOUTS[config["model_type"]]
+
+
+def add_head(body: nn.Layer, layout: Layout) -> Any:
+    """Return the encoder with the pooling and the hidden layer of a head."""
+    if not isinstance(body, PackedTransformer):
+        return body
+    hidden = nn.Sequential([nn.Dense(body.width), layout.activation]) if layout.hidden else None
+    return replace(body, pooling=layout.pooling, head=hidden)
+
+
+def map_hidden_layer(layout: Layout) -> list[TensorMapping]:
+    """Map the parameters of a head's hidden layer, if any, to their tensors."""
+    weights = TensorMapping("head/dense_0/W", (f"{layout.hidden}.weight",), (1, 0))
+    return [weights, TensorMapping("head/dense_0/b", (f"{layout.hidden}.bias",))] if layout.hidden else []
+
+
+def read_output_layer(config: Config, head: str, tensors: dict[str, Array]) -> OutputLayer | None:
+    """Return the checkpoint's output layer if it has this head. Add a new hidden layer to `tensors`, in place."""
+    layout = get_layout(config, head)
+    if find_head(config) != head:
+        if layout.hidden and f"{layout.hidden}.weight" not in tensors:
+            width = config.get("hidden_size") or config["dim"]
+            initial = np.random.default_rng(0).normal(0, INITIAL_STD, (width, width)).astype(np.float32)
+            tensors |= {f"{layout.hidden}.weight": initial, f"{layout.hidden}.bias": np.zeros(width, np.float32)}
+        return None
+    if f"{layout.output}.weight" not in tensors:
+        raise InvalidValueError(f"the weights lack {layout.output}.weight, which the head in config.json requires")
+    W = tensors[f"{layout.output}.weight"].T
+    labels = _read_labels(config, W.shape[1])
+    return OutputLayer(W, tensors[f"{layout.output}.bias"], labels, config.get("problem_type"))
+
+
+def describe_head(config: Config, head: str, output: OutputLayer) -> dict[str, Any]:
+    """Return the config.json of a model with this head."""
+    names = list(map(str, output.labels))
+    if _read_labels(config, len(names)) == output.labels:  # which restores repeated names
+        names = [config.get("id2label", {}).get(str(i), name) for i, name in enumerate(names)]
+    family = ARCHITECTURES[config["model_type"]].model_class.removesuffix("Model")
+    kept = {key: value for key, value in config.items() if key not in ("num_labels", "_num_labels")}
+    labels = {"id2label": dict(enumerate(names)), "label2id": {name: i for i, name in enumerate(names)}}
+    return kept | labels | {"architectures": [f"{family}For{CLASS_SUFFIXES[head]}"], "problem_type": output.problem}
+
+
+def name_tensors(config: Config, head: str, body: Mapping[str, Array], output: OutputLayer) -> dict[str, Array]:
+    """Return the tensors of the encoder and of the output layer, by their names in a model with this head."""
+    prefix = ARCHITECTURES[config["model_type"]].prefix
+    named = {name if "classifier" in name else prefix + name: value for name, value in body.items()}
+    module = get_layout(config, head).output
+    return named | {f"{module}.weight": np.ascontiguousarray(output.W.T), f"{module}.bias": output.b}
+
+
+def _read_labels(config: Config, count: int) -> tuple[Label, ...]:
+    """Return the class names, or the indices if the names are placeholders. A repeated name gets its index."""
+    names = [str(config.get("id2label", {}).get(str(i), f"LABEL_{i}")) for i in range(count)]
+    if all(name in (f"LABEL_{i}", str(i)) for i, name in enumerate(names)):
+        return tuple(range(count))
+    counts = Counter(names)
+    return tuple(name if counts[name] == 1 else f"{name} ({i})" for i, name in enumerate(names))

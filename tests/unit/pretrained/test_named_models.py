@@ -1,0 +1,153 @@
+"""A pretrained model's name or folder is a network at every entry point."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import sparkdl
+from sparkdl import DataSpec, pretrained
+from sparkdl.__main__ import main
+from sparkdl.config.choices import names_pretrained_model
+from sparkdl.errors import ConfigError
+from sparkdl.ml import NeuralNetworkClassifier
+from tests.support.pretrained import GOLDEN, make_images
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+BERT = str(GOLDEN / "bert")
+RESNET = str(GOLDEN / "resnet")
+QUIET = {"training": {"dashboard": False}, "callbacks": [sparkdl.Progress(quiet=True)]}
+ROWS = pd.DataFrame(
+    {
+        "id": [f"r{i}" for i in range(24)],
+        "text": ["my card is good", "the fee is bad", "why has the card not"] * 8,
+        "amount": range(24),
+        "topic": ["card", "fee", "late"] * 8,
+    }
+)
+
+
+def fit(rows=ROWS, net=BERT, **options):
+    return sparkdl.fit(rows, net, **{"label": "topic", "epochs": 1, "workers": 1} | QUIET | options)
+
+
+@pytest.fixture(scope="module")
+def model():
+    return fit()
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        *[(name, True) for name in ("owner/model", "bert-base-uncased", "roberta-base", "hdfs:///models/m", BERT)],
+        *[(name, False) for name in ("resnet18", "ResNet18", "resnet-18", "lstm-classifier", "tabluar", "churn")],
+    ],
+)
+def test_zoo_names_and_their_misspellings_are_no_pretrained_models(name, expected):
+    assert names_pretrained_model(name) == expected
+
+
+def test_the_short_call_reads_the_text_column(model):
+    assert model.data.spec.features == ("text",)
+    assert model.settings["model.name"].value == BERT
+    assert model.predict_labels(ROWS).tolist() == ROWS["topic"].tolist()
+
+
+def test_the_encoder_of_a_classifier_comes_without_the_head_and_says_so(model, tmp_path, caplog):
+    encoder = model.get_encoder()
+    encoder.export(tmp_path / "encoder")
+    assert "lacks the head that predicts 'topic'" in caplog.text
+    np.testing.assert_allclose(pretrained.load(tmp_path / "encoder").encode(["my card"]), encoder.encode(["my card"]))
+
+
+def test_an_export_returns_as_the_same_model(model, tmp_path):
+    model.save_pretrained(tmp_path / "out")
+    again = sparkdl.from_pretrained(tmp_path / "out", "text", label="topic")
+    assert again.classes == model.classes
+    assert again.evaluate(ROWS) == pytest.approx(model.evaluate(ROWS), abs=1e-5)
+    with pytest.raises(ConfigError, match="overwrite"):
+        model.save_pretrained(tmp_path / "out")
+
+
+def test_a_model_with_another_head_names_what_can_be_exported(tmp_path):
+    spec = DataSpec(["text"], "topic", columns={"text": {"kind": "text", "encoder": BERT, "tune": "full"}})
+    with pytest.raises(ConfigError, match=r"get_encoder\(\)\.export"):
+        sparkdl.fit(ROWS, "tabular", spec, epochs=1, workers=1, **QUIET).save_pretrained(tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    ("net", "options", "message"),
+    [
+        (BERT, {"features": ["text", "id", "amount"]}, "two for pairs.*amount"),
+        ({"name": BERT, "size": 32}, {}, r"model\.size"),
+        ({"name": BERT, "tune": "half"}, {}, "lora"),
+        (BERT, {"spec": {"columns": {"text": "category"}}}, r"data\.columns"),
+        (BERT, {"effort": "best"}, "default model"),
+        ("resnet-18", {}, "resnet18"),
+        ("resnet18", {"weights": "IMAGENET1K_V2"}, "encoder"),
+        ({"name": "resnet18", "pretrained": True}, {}, "encoder"),
+    ],
+)
+def test_unsuitable_requests_are_explained(net, options, message):
+    with pytest.raises(ConfigError, match=message):
+        fit(net=net, **options)
+
+
+@pytest.mark.long
+def test_pairs_are_read_together(tmp_path):
+    words = ["card", "fee"]
+    rows = pd.DataFrame([(f"my {a} is", f"the {b} has", a == b) for a in words for b in words] * 8, columns=[*"aby"])
+    model = fit(rows, label="y", epochs=60, lr=1e-3)
+    model.save(tmp_path / "model")
+    assert sparkdl.load(tmp_path / "model").evaluate(rows)["accuracy"] == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["tree_aggregate", "allreduce", "model_averaging", "gossip"])
+def test_each_job_type_fine_tunes_and_resumes(strategy, tmp_path):
+    options = {"strategy": strategy, "workers": 2, "checkpoints": tmp_path, "schedule": "constant"}
+    fit(**options)
+    model = fit(epochs=2, **options)
+    assert model.updates == 2
+    assert model.evaluate(ROWS)["accuracy"] == 1
+
+
+@pytest.mark.long
+def test_a_search_varies_the_options_of_the_model():
+    from sparkdl.tuning import search
+
+    spec = DataSpec(["text"], "topic", valid_fraction=0.3)
+    result = search(
+        ROWS.assign(text=ROWS.text + ROWS.id), BERT, spec, {"model.tune": ["full", "lora"]}, training={"epochs": 1}
+    )
+    assert len(result.trials) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("form", ["flags", "file"])
+def test_the_command_line_fine_tunes_on_a_folder_of_photos(form, tmp_path):
+    for name, content in zip("abc", make_images(), strict=True):
+        (tmp_path / "photos" / name).mkdir(parents=True)
+        for i in range(3):
+            (tmp_path / "photos" / name / f"{i}.png").write_bytes(content)
+    (tmp_path / "job.toml").write_text(
+        f'[data]\ntrain = "photos"\nfeatures = ["image"]\nlabel = "label"\n[model]\nname = {json.dumps(RESNET)}\n'
+    )
+    source = {
+        "flags": ["--data", tmp_path / "photos", "--set", f"model.name={RESNET}"],
+        "file": [tmp_path / "job.toml"],
+    }
+    settings = ["--set", f"output.model={tmp_path / 'model'}", "--set", "training.epochs=1"]
+    assert main(["train", *map(str, source[form]), *settings]) == 0
+    assert sparkdl.load(tmp_path / "model").predict_labels({"image": make_images()}).tolist() == [*"abc"]
+
+
+def test_the_estimator_takes_the_name_and_the_model_scores_in_sql(spark, tmp_path):
+    df = spark.createDataFrame(ROWS)
+    NeuralNetworkClassifier(network=BERT, featuresCol="text", labelCol="topic", maxIter=1).save(str(tmp_path / "stage"))
+    fitted = NeuralNetworkClassifier.load(str(tmp_path / "stage")).fit(df)
+    fitted.trained.save_pretrained(tmp_path / "out")
+    udf = sparkdl.from_pretrained(tmp_path / "out", "text").predict_udf()
+    assert df.where(udf("text") == df.topic).count() == len(ROWS)

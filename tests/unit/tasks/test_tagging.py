@@ -1,0 +1,202 @@
+"""One class per word or time step: labels, entities, windows and every way of scoring."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import sparkdl
+from sparkdl import DataSpec, nn
+from sparkdl.__main__ import main
+from sparkdl.errors import DataError
+from sparkdl.inputs import SparseVectorBatch
+from sparkdl.serve.models import load_version
+from sparkdl.serve.protocol import Query
+from sparkdl.train import MetricSet
+from sparkdl.train.metrics import EntityF1
+from sparkdl.train.metrics.entities import find_entities
+from tests.support.pretrained import GOLDEN
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+BERT = str(GOLDEN / "bert")
+QUIET = {"workers": 1, "training": {"dashboard": False}, "callbacks": [sparkdl.Progress(quiet=True)]}
+TAGS = {"card": "B-THING", "fee": "I-THING", "xyz": "B-CODE"}
+
+
+def make_words(count=64):
+    rng = np.random.default_rng(0)
+    words = [rng.choice(["my", "the", "is", *TAGS], rng.integers(2, 9)).tolist() for _ in range(count)]
+    return pd.DataFrame({"words": words, "tags": [[TAGS.get(word, "O") for word in row] for row in words]})
+
+
+def make_recordings(count=96):
+    rng = np.random.default_rng(0)
+    x = [rng.choice([-1.0, 1.0], (rng.integers(3, 9), 2)) for _ in range(count)]
+    return pd.DataFrame({"x": [row.tolist() for row in x], "y": [(row[:, 0] > 0).astype(int).tolist() for row in x]})
+
+
+@pytest.fixture(scope="module")
+def tagger():
+    return sparkdl.fit(make_words(), BERT, label="tags", epochs=12, lr=1e-2, **QUIET)
+
+
+@pytest.mark.parametrize(
+    ("tags", "expected"),
+    [
+        ("B-A I-A O B-A B-A", [("A", 0, 2), ("A", 3, 4), ("A", 4, 5)]),
+        ("I-A I-A I-B O I-B", [("A", 0, 2), ("B", 2, 3), ("B", 4, 5)]),
+        ("S-A B-A E-A E-A U-B B-B L-B", [("A", 0, 1), ("A", 1, 3), ("A", 3, 4), ("B", 4, 5), ("B", 5, 7)]),
+        ("walk walk O Sit", [("walk", 0, 2), ("Sit", 3, 4)]),
+    ],
+)
+def test_entities_follow_the_prefixes(tags, expected):
+    assert find_entities(tags.split()) == expected
+
+
+def score_entities(tags, chosen, y):
+    metrics = MetricSet(nn.PerStep(tags=tags), (EntityF1(),), (chosen.shape[1], len(tags)))
+    sums = metrics.create_accumulator()
+    metrics.update(sums, np.eye(len(tags))[chosen], y, None)
+    return metrics.results(sums)["entity_f1"]
+
+
+def test_an_entity_ends_with_its_row_and_skips_ignored_steps():
+    y = np.array([[0, 1, -1, 2], [2, 0, 1, -1]])
+    chosen = np.array([[0, 1, 0, 2], [2, 1, 1, 2]])
+    assert score_entities(("O", "B-A", "I-A"), chosen, y) == pytest.approx(2 * 3 / (4 + 3))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("prefixes", ["BI", "BIES"])
+def test_entity_f1_equals_seqeval(prefixes):
+    from seqeval.metrics import f1_score
+
+    rng = np.random.default_rng(0)
+    tags = ("O", *(f"{prefix}-{kind}" for prefix in prefixes for kind in ("PER", "GEO-LOC")))
+    y, noise = rng.integers(len(tags), size=(2, 300, 12))
+    chosen = np.where(rng.random(y.shape) < 0.2, noise, y)
+    expected = f1_score(*(np.array(tags)[each].tolist() for each in (y, chosen)))
+    assert score_entities(tags, chosen, y) == pytest.approx(expected, abs=1e-12)
+
+
+@pytest.mark.parametrize("count", [6, 7, 10, 23])
+def test_each_word_of_a_long_text_is_read_with_context_on_both_sides(count):
+    body = nn.TextEncoder(vocabulary=30, positions=8, width=4, depth=1, heads=1, hidden=4, pooling="none")
+    model = nn.Model(nn.WordEncoder(body, 8), nn.MSE(), (1,))
+    params = model.init(np.random.default_rng(0), np.float64)
+    tokens = np.array([1, *range(3, 3 + count), 2])
+    cell = SparseVectorBatch(np.array([0, len(tokens)]), tokens, tokens > 2).serialize_vectors()
+    (states,) = model.net.forward(model.layout.view_by_layer(params), cell[:, None], nn.Ctx())[0]
+    windows = np.array([[1, *tokens[start : start + 6], 2] for start in range(1, count - 4)])
+    candidates = body.forward(model.layout.view_by_layer(params)["body"], windows, nn.Ctx())[0]
+    assert len(states) == count
+    for token, state in zip(tokens[1:-1], states, strict=True):
+        (window,), (position,) = np.nonzero(np.isclose(candidates, state, rtol=0, atol=1e-12).all(axis=2))
+        assert windows[window, position] == token
+        assert 1 < position < 6 or token in tokens[[1, -2]]
+
+
+def test_words_get_tags_and_text_gets_spans(tagger):
+    words = ["my", "xyz", "the", "card", "fee"]
+    assert tagger.predict_labels([words, [], ["my"]]).tolist() == [
+        ["O", "B-CODE", "O", "B-THING", "I-THING"],
+        [],
+        ["O"],
+    ]
+    spans, blank = tagger.predict_labels(["  My xyz\nthe card  fee", None])
+    assert [(s["label"], s["start"], s["end"], s["text"]) for s in spans] == [
+        ("CODE", 5, 8, "xyz"),
+        ("THING", 13, 22, "card  fee"),
+    ]
+    assert blank == []
+    assert tagger.evaluate(make_words())["entity_f1"] == 1
+    assert tagger.verdict.beats_baseline
+
+
+def test_every_word_gets_a_tag_beyond_the_length_of_the_model_and_without_tokens(tagger):
+    words = ["my", "card", "\u200b", "", None] * 40
+    assert len(tagger.predict_labels([words])[0]) == len(words)
+    assert tagger.evaluate(pd.DataFrame({"words": [["my"] * 99], "tags": [["O"] * 98 + ["B-CODE"]]}))["accuracy"] < 1
+
+
+def test_the_server_answers_with_tags_or_spans(tagger):
+    served = load_version("1", tagger)
+    served.warm_up()
+    assert served.predict(Query([{"words": ["my", "card"]}], {})).tolist() == [["O", "B-THING"]]
+    answer, logged = served.predict_for_log(Query([{"words": "my card"}], {}))
+    assert answer[0][0]["text"] == "card"
+    assert "THING" in served.tabulate_logged([logged])["prediction"][0].as_py()
+
+
+def test_tags_must_be_as_many_as_the_words():
+    rows = make_words()
+    rows.at[3, "tags"] = [*rows.tags[3], "O"]
+    with pytest.raises(DataError, match="another length than 'words'"):
+        sparkdl.fit(rows, BERT, label="tags", **QUIET)
+
+
+def test_a_set_of_tags_that_repeats_gets_a_warning(caplog):
+    spec = DataSpec(["words"], "tags", columns={"words": {"kind": "categories", "length": 8}})
+    sparkdl.fit(make_words(), "mlp", spec, epochs=1, **QUIET)
+    assert 'set the task "tagging"' in caplog.text
+
+
+@pytest.mark.long
+def test_a_tagger_is_stored_reported_and_trained_further(tagger, tmp_path):
+    rows = make_words()
+    tagger.save(tmp_path / "model")
+    assert "B-THING" in tagger.report(rows).html
+    rows["tags"] = [[tag.replace("CODE", "NEW") for tag in tags] for tags in rows.tags]
+    model = sparkdl.fit(rows, weights=tmp_path / "model", epochs=12, lr=1e-2, **QUIET)
+    assert model.classes == (*tagger.classes, "B-NEW")
+    assert model.evaluate(rows)["entity_f1"] == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("make_rows", "net", "options"),
+    [
+        (make_recordings, None, {}),
+        (make_recordings, {"name": "transformer_classifier", "dim": 16}, {}),
+        (make_recordings, [nn.LSTM(8, return_sequences=True), nn.Dense(2)], {"loss": "cross_entropy"}),
+        (make_words, {"name": "lstm_classifier", "units": 16, "layers": 1}, {}),
+    ],
+    ids=["default", "transformer", "layers", "words"],
+)
+def test_sequence_networks_learn_a_class_per_step(make_rows, net, options):
+    rows = make_rows()
+    label = rows.columns[1]
+    model = sparkdl.fit(rows, net, label=label, epochs=25, lr=0.02, **options, **QUIET)
+    assert model.predict_labels(rows).tolist() == rows[label].tolist()
+    assert model.evaluate(rows)["accuracy"] == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("suffix", ["parquet", "jsonl"])
+def test_the_commands_train_and_score_a_tagger(suffix, tmp_path):
+    rows = make_words()
+    path = tmp_path / f"rows.{suffix}"
+    rows.to_parquet(path) if suffix == "parquet" else rows.to_json(path, orient="records", lines=True)
+    settings = [f"model.name={BERT}", f"output.model={tmp_path / 'model'}", "training.epochs=12", "optimizer.lr=0.01"]
+    assert (
+        main(["train", "--data", str(path), "--test", str(path), "--label", "tags", *(f"--set={s}" for s in settings)])
+        == 0
+    )
+    pd.DataFrame({"words": ["my card fee", "the xyz"]}).to_csv(tmp_path / "new.csv", index=False)
+    assert (
+        main(
+            ["predict", str(tmp_path / "model"), "--data", str(tmp_path / "new.csv"), "--output", str(tmp_path / "out")]
+        )
+        == 0
+    )
+    assert sorted(row[0]["text"] for row in pd.read_parquet(tmp_path / "out")["spans"]) == ["card fee", "xyz"]
+
+
+def test_a_tagger_trains_and_scores_on_spark(spark):
+    rows = make_words()
+    df = spark.createDataFrame(rows)
+    model = sparkdl.fit(df, BERT, label="tags", epochs=12, lr=1e-2, **QUIET | {"workers": 2}, strategy="allreduce")
+    assert model.transform(df).where("prediction != tags").count() == 0
+    texts = spark.createDataFrame([("my card fee",), (None,)], "words string")
+    found = texts.select(model.predict_udf("spans")("words").alias("spans")).selectExpr("spans.text")
+    assert [row[0] for row in found.collect()] == [["card fee"], []]
