@@ -148,7 +148,8 @@ class Tokenizer:
             return TokenizedWords(text, np.array(encoding.ids) + 1, 1 + bounds[:-1][is_word], offsets[is_word])
         lengths = np.array([len(word or "") for word in value], np.intp)
         ends = np.cumsum(lengths + 1) - 1
-        first_tokens = 1 + np.searchsorted(inner[:, 1], ends - lengths, side="right")
+        # A token for the space before a word belongs to that word.
+        first_tokens = 1 + np.searchsorted(inner[:, 1], ends - lengths)
         return TokenizedWords(text, np.array(encoding.ids) + 1, first_tokens, np.column_stack([ends - lengths, ends]))
 
     def describe_pairs(self) -> tuple[int, bool]:

@@ -31,12 +31,14 @@ def run_pipeline(folder, task, values, labels, **options):
         folder, output_loading_info=True
     )
     assert not any(report.values())
+    pillow = {}
     if task == "image":
         values = [Image.open(io.BytesIO(value)) for value in values]
         options["top_k"] = len(labels)
+        pillow["image_processor"] = transformers.AutoImageProcessor.from_pretrained(folder, backend="pil")
     else:
         options |= {"top_k": None, "truncation": True, "max_length": 32}
-    answers = transformers.pipeline(f"{task}-classification", str(folder))(values, **options)
+    answers = transformers.pipeline(f"{task}-classification", str(folder), **pillow)(values, **options)
     return np.array([[{each["label"]: each["score"] for each in row}[str(k)] for k in labels] for row in answers])
 
 
@@ -63,7 +65,7 @@ def name_task(kind):
 def test_a_finished_classifier_gives_the_probabilities_of_the_pipeline(kind, tmp_path):
     write_classifier(kind, "Image" if kind in IMAGE_KINDS else "Sequence", TOPICS, tmp_path / "in")
     values = make_images() if kind in IMAGE_KINDS else [*TEXTS, "NA", "my card " * 30]
-    model = sparkdl.from_pretrained(tmp_path / "in", "x")
+    model = sparkdl.from_pretrained(tmp_path / "in", "x", max_length=32 * (kind in TEXT_KINDS))
     model.save(tmp_path / "model")
     loaded = sparkdl.load(tmp_path / "model")
     loaded.save_pretrained(tmp_path / "out")
@@ -88,7 +90,7 @@ def test_a_finished_tagger_gives_the_probabilities_of_first_tokens(kind, tmp_pat
     write_classifier(kind, "Token", TAGS, tmp_path / "in")
     model = sparkdl.from_pretrained(tmp_path / "in", "text")
     model.save_pretrained(tmp_path / "out")
-    text = "my card is 42x wrong"
+    text = "my card is xyz wrong"
     for folder in ("in", "out"):
         expected = tag_with_transformers(tmp_path / folder, text)
         np.testing.assert_allclose(model.predict([text])[0], expected, atol=1e-4)

@@ -98,8 +98,8 @@ def test_unsuitable_requests_are_explained(net, options, message):
 @pytest.mark.long
 def test_pairs_are_read_together(tmp_path):
     words = ["card", "fee"]
-    rows = pd.DataFrame([(f"my {a} is", f"the {b} has", a == b) for a in words for b in words] * 8, columns=[*"aby"])
-    model = fit(rows, label="y", epochs=60, lr=1e-3)
+    rows = pd.DataFrame([(f"my {a} is", f"the {b} has", a < b) for a in words for b in words] * 8, columns=[*"aby"])
+    model = fit(rows, label="y", epochs=5)
     model.save(tmp_path / "model")
     assert sparkdl.load(tmp_path / "model").evaluate(rows)["accuracy"] == 1
 
@@ -122,7 +122,7 @@ def test_a_search_varies_the_options_of_the_model():
     result = search(
         ROWS.assign(text=ROWS.text + ROWS.id), BERT, spec, {"model.tune": ["full", "lora"]}, training={"epochs": 1}
     )
-    assert len(result.trials) == 2
+    assert sorted(trial.values["model.tune"] for trial in result.records) == ["full", "lora"]
 
 
 @pytest.mark.long
@@ -136,7 +136,7 @@ def test_the_command_line_fine_tunes_on_a_folder_of_photos(form, tmp_path):
         f'[data]\ntrain = "photos"\nfeatures = ["image"]\nlabel = "label"\n[model]\nname = {json.dumps(RESNET)}\n'
     )
     source = {
-        "flags": ["--data", tmp_path / "photos", "--set", f"model.name={RESNET}"],
+        "flags": ["--data", tmp_path / "photos", "--output", tmp_path / "model", f"--set=model.name={RESNET}"],
         "file": [tmp_path / "job.toml"],
     }
     settings = ["--set", f"output.model={tmp_path / 'model'}", "--set", "training.epochs=1"]

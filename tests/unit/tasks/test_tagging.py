@@ -177,18 +177,11 @@ def test_the_commands_train_and_score_a_tagger(suffix, tmp_path):
     rows = make_words()
     path = tmp_path / f"rows.{suffix}"
     rows.to_parquet(path) if suffix == "parquet" else rows.to_json(path, orient="records", lines=True)
-    settings = [f"model.name={BERT}", f"output.model={tmp_path / 'model'}", "training.epochs=12", "optimizer.lr=0.01"]
-    assert (
-        main(["train", "--data", str(path), "--test", str(path), "--label", "tags", *(f"--set={s}" for s in settings)])
-        == 0
-    )
-    pd.DataFrame({"words": ["my card fee", "the xyz"]}).to_csv(tmp_path / "new.csv", index=False)
-    assert (
-        main(
-            ["predict", str(tmp_path / "model"), "--data", str(tmp_path / "new.csv"), "--output", str(tmp_path / "out")]
-        )
-        == 0
-    )
+    model, new, out = (str(tmp_path / name) for name in ("model", "new.csv", "out"))
+    settings = [f"--set={each}" for each in (f"model.name={BERT}", "training.epochs=12", "optimizer.lr=0.01")]
+    assert main(["train", f"--data={path}", f"--test={path}", "--label=tags", f"--output={model}", *settings]) == 0
+    pd.DataFrame({"words": ["my card fee", "the xyz"]}).to_csv(new, index=False)
+    assert main(["predict", model, new, out]) == 0
     assert sorted(row[0]["text"] for row in pd.read_parquet(tmp_path / "out")["spans"]) == ["card fee", "xyz"]
 
 
