@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from sparkdl._images import open_reduced_image
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_number, is_text
+from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value
 
@@ -74,11 +74,11 @@ def _measure_lists(lists: pa.Array) -> Array:
     """Return (N, 3): each list's length, and the mean and the standard deviation of its finite numbers at any depth."""
     count = len(lists)
     results = np.full((count, len(STATISTICS["list"])), np.nan)
-    if not _is_list(lists.type):
+    if not is_list(lists.type):
         return results
     results[:, 0] = pc.list_value_length(lists).to_numpy(zero_copy_only=False)
     owners = np.arange(count)
-    while _is_list(lists.type):
+    while is_list(lists.type):
         owners = np.repeat(owners, pc.list_value_length(lists).fill_null(0).to_numpy())
         lists = lists.flatten()
     if not is_number(lists.type):
@@ -91,7 +91,3 @@ def _measure_lists(lists: pa.Array) -> Array:
         results[:, 1] = np.bincount(owners, x, count) / sizes
         results[:, 2] = np.sqrt(np.bincount(owners, np.square(x - results[owners, 1]), count) / sizes)
     return results
-
-
-def _is_list(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
