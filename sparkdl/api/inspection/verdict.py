@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -11,6 +12,10 @@ from sparkdl.storage.records import stringify_non_finite
 
 __all__ = ["Verdict"]
 
+FEW_ROWS = 1000  # from here on, an accuracy is known to within 0.03
+VERY_FEW_ROWS = 100
+Z = 1.96  # standard deviations on each side of a 95 % interval
+
 
 @dataclass(frozen=True)
 class Verdict:
@@ -18,6 +23,7 @@ class Verdict:
 
     The baseline is the task's constant prediction, such as the class frequencies or the mean of the training rows.
     Interrupted fits have no verdict, and neither do the results of `quantized` and `ensemble`, which see no data.
+    On fewer than 1,000 validation rows, the text gives a 95 % interval of the accuracy or the mean squared error.
 
     A verdict costs one job, which reads from each split up to 250,000 labels and the features of up to 5,000
     rows. If no epoch measured the returned model, that job also scores it on up to 20,000 rows. A second job
@@ -109,7 +115,24 @@ class Verdict:
         subject = "the model" if self.bags == 1 else f"the first of the model's {self.bags} networks"
         if self.is_selected:
             subject = f"a trial network for the model's {self.bags} selected networks"
-        return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}"
+        return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}{self._uncertainty}"
+
+    @property
+    def _uncertainty(self) -> str:
+        """The end of the summary, which says how far the metrics of few validation rows may be off."""
+        n = self.units or self.rows
+        if self.split != "valid" or not 0 < n < FEW_ROWS:
+            return ""
+        if 0 <= (p := self.metrics.get("accuracy", math.nan)) <= 1:
+            # Wilson's interval. It is too wide, never too narrow, for a mean over the pixels or tags of each row.
+            center = p + Z**2 / (2 * n)
+            reach = Z * math.sqrt(p * (1 - p) / n + (Z / (2 * n)) ** 2)
+            low, high = (abs(center + sign * reach) / (1 + Z**2 / n) for sign in (-1, 1))
+            return f"; the 95 % interval of its accuracy is {low:.2f} to {high:.2f}"
+        if 0 < (mse := self.metrics.get("mse", math.nan)) < math.inf:
+            factor = math.exp(Z * math.sqrt(2 / n))  # the logarithm of a mean of n squares has a variance near 2 / n
+            return f"; for normal errors, the 95 % interval of its mse is {mse / factor:.3g} to {mse * factor:.3g}"
+        return f"; so few {self.unit} give only rough metrics" if n < VERY_FEW_ROWS else ""
 
     def declare_later(self, time_column: str) -> Verdict:
         """Return the verdict of validation rows that are later than the training rows."""

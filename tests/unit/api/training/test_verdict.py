@@ -14,6 +14,7 @@ import pytest
 
 import sparkdl
 from sparkdl import BestModel, Callback, DataSpec, EarlyStopping, Progress, nn
+from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.training import baseline as _baseline
 from sparkdl.api.training import sample as _sample
 from sparkdl.cli import job
@@ -290,3 +291,25 @@ def test_spark_gives_the_local_verdict(spark):
     local = train(**options).verdict
     assert (verdict.baseline, verdict.leaks) == (local.baseline, ("flag",))
     assert verdict.metrics == pytest.approx(local.metrics, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("split", "rows", "metrics", "end"),
+    [
+        ("valid", 11, {"accuracy": 9 / 11}, "accuracy is 0.52 to 0.95"),
+        ("valid", 593, {"accuracy": 0.8567}, "accuracy is 0.83 to 0.88"),
+        ("valid", 11, {"accuracy": 0.0}, "accuracy is 0.00 to 0.26"),
+        ("valid", 200, {"mse": 1.0}, "mse is 0.822 to 1.22"),
+        ("valid", 11, {"accuracy": np.nan}, "only rough metrics"),
+        ("valid", 1000, {"accuracy": 0.5}, "validation rows"),
+        ("train", 11, {"accuracy": 0.5}, "may score worse"),
+    ],
+)
+def test_a_verdict_on_few_rows_shows_its_uncertainty(split, rows, metrics, end):
+    assert str(Verdict(split, rows, rows, metrics, {}, None)).splitlines()[0].endswith(end)
+
+
+def test_the_card_and_the_report_show_the_uncertainty():
+    model = train()
+    assert "95 % interval" in model._repr_html_()
+    assert "95 % interval" in model.report().html
