@@ -7,6 +7,7 @@ original. So every object keeps its identity, tensors get new memory, and everyt
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import logging
 import random
@@ -21,7 +22,7 @@ import torch
 
 NARROW = (torch.float16, torch.bfloat16)
 MAX_OBJECT_DEPTH = 2  # of objects that are not modules, which may lead to the whole process
-SHARED = (type, types.ModuleType, logging.Logger)  # these belong to the process, and are not restored
+SHARED = (type, types.ModuleType, logging.Logger, enum.Enum)  # these belong to the process, and are not restored
 LOCK = threading.RLock()  # an import changes global state of PyTorch
 
 
