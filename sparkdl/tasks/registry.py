@@ -205,6 +205,11 @@ def choose_loss(spec: DataSpec, loss: Loss | None) -> Loss | None:
     return loss if loss is not None or task is CLASSIFICATION else task.default_loss
 
 
+def is_fallback_loss(loss: object) -> bool:
+    """Return whether a loss is a task's very `default_loss` object, which yields to a PyTorch module's own loss."""
+    return loss is REGRESSION.default_loss or loss is MULTILABEL.default_loss
+
+
 def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
     """Raise ConfigError if `spec` has tags or several label columns, and the loss predicts only one class or value."""
     task = choose_task(spec, loss)

@@ -36,10 +36,21 @@ from sparkdl.defaults.columns import may_read_contents
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task, find_implied_task, find_named_task, lacks_label
+from sparkdl.tasks.registry import (
+    MULTILABEL,
+    NETWORK_TASKS,
+    REGRESSION,
+    TASKS,
+    choose_task,
+    find_implied_task,
+    find_named_task,
+    is_fallback_loss,
+    lacks_label,
+)
 
 log = logging.getLogger(__name__)
 
@@ -244,7 +255,9 @@ def _infer_call(
     chosen = inferred.spec_arguments
     columns = {"columns": {**chosen.get("columns", {}), **(arguments.get("columns") or {})}}
     spec = resolve_spec(chosen | arguments | columns | {"features": chosen["features"]})
-    default_loss = None if spec.task_name else inferred.loss
+    default_loss: Any = None if spec.task_name else inferred.loss
+    if default_loss and network == OWN_NETWORK and not inferred.task:
+        default_loss = (REGRESSION if inferred.regression else MULTILABEL).default_loss  # see `is_fallback_loss`
     call = Call(opened.data, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
     call = call._replace(
         hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,
@@ -286,7 +299,7 @@ def _explain(
     values = {f"data.{key}": value for key, value in spec.to_dict().items() if key not in options and key in CREDITED}
     values["model.name"] = name_network(network) if net is None else None
     values["loss"] = resolved if loss is None else None
-    if is_foreign_loss(resolved):
+    if is_foreign_loss(resolved) or (is_fallback_loss(resolved) and is_torch_module(call.net)):
         goal = f"prediction of {spec.label!r}"
     else:
         task = choose_task(spec, resolved)
