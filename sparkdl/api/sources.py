@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._counting import RowCounter
 from sparkdl._stopping import StopRequest, use_stop_request
 from sparkdl.api.frames import is_instance
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
@@ -249,6 +250,15 @@ class _SparkSource:
 
         return count_rows(self.rows)
 
+    def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
+        """Return a counter of the training and validation rows, each of which passes through several `encoders`."""
+        from sparkdl.data.spark.sampling import count_rows
+        from sparkdl.spark.jobs import is_connect_session
+
+        spark = self.rows.sparkSession
+        counter = RowCounter(title, sum(count_rows(df) for df in (self.rows, self._valid) if is_spark_frame(df)))
+        return counter if is_connect_session(spark) else replace(counter, tally=spark.sparkContext.accumulator(0))
+
     def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
         """Return a sample of the distinct values of `spec.valid_time`, each with its number of rows."""
         from sparkdl.data.spark.sampling import sample_times
@@ -377,6 +387,10 @@ class _LocalSource:
 
     def count_rows(self) -> int:
         return sum(batch.num_rows for batch in _iterate_batches(self.rows))
+
+    def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
+        tables = (data for data in (self.rows, self._open_valid(spec)) if data is not None)
+        return RowCounter(title, sum(batch.num_rows for data in tables for batch in _iterate_batches(data)), encoders)
 
     def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
         batches = (batch.select(list_counted_columns(spec)) for batch in _iterate_batches(self.rows))

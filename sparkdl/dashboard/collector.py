@@ -77,6 +77,7 @@ class Collector(Callback):
         self._clock = time.monotonic()
         self._ended: float | None = None
         self._phase = ""
+        self.count = ""  # replaces the phase while rows are counted
         self._reason = ""
         self._lock = threading.Lock()
         self._updates = StepMetricSeries()
@@ -187,7 +188,7 @@ class Collector(Callback):
                 "name": self.name,
                 "network": self.network,
                 "status": self.status,
-                "phase": self._phase,
+                "phase": self.count or self._phase,
                 "reason": self._reason,
                 "began": round(self._began, 1),
                 "seconds": round_for_display(seconds),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
+from sparkdl._counting import show_count
 from sparkdl._typing import Label
 from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.encodings import (
@@ -41,6 +42,7 @@ from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.stats.time_split import check_time_type, choose_cutoff
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.defaults import holdout, networks, sources, version_choice
 from sparkdl.defaults.columns import Inference, limit_inference, may_find_vector_numbers
@@ -131,13 +133,21 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             if not cluster.is_fixed:
                 count = cluster.round_count(source.guess_shard_count(spec, cluster.most))
             placement = cluster.place(count)
-            with source.write_shards(spec, placement) as shards:
+            with ExitStack() as written:
+                with _count_embedded_rows(source, spec):
+                    shards = written.enter_context(source.write_shards(spec, placement))
                 add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
                 mark_later_rows(shards, backend, start, inference.adds_statistics)
                 if request.encoding is None and not request.hints.is_scaled:
                     request.recipe.profile_inputs(shards, backend)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
+
+
+def _count_embedded_rows(source: Source, spec: DataSpec) -> AbstractContextManager[None]:
+    """Return a context that shows how many rows the frozen encoders have read, if there are any."""
+    columns = sum(kind.is_frozen for kind in select_pretrained(spec.columns).values())
+    return show_count(source.create_counter("embedding", spec, columns)) if columns else nullcontext()
 
 
 def _choose_wait_s(request: FitRequest) -> float:
@@ -338,9 +348,11 @@ def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new:
 
 def _flatten_request(request: FitRequest, spec: DataSpec) -> Settings:
     """Collect the settings that a resumed fit must share with its checkpoint."""
+    # A checkpoint keeps its own classes, which may be sorted instead of following the module's names.
+    is_implied = request.module is not None and request.classes is request.module.label_names
     return {
         **flatten_settings(data=spec, strategy=request.strategy, **request.settings.components_by_config_section),
-        "data.classes": request.classes,
+        "data.classes": None if is_implied else request.classes,
         **({"data.task": spec.task_name} if spec.task_name else {}),
         "model.freeze": request.freeze or None,
         "training.scale_lr": request.settings.scale_lr,

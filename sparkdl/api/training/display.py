@@ -11,6 +11,7 @@ from typing import Any
 
 from typing_extensions import Self
 
+from sparkdl._counting import DISPLAY, use_value
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.recipes.selection import describe_network
@@ -69,6 +70,7 @@ class FitProgressDisplay:
         if self._cell is not None:
             self._stack.enter_context(self._cell)  # before the collector, so that its last update has the final status
         self._stack.enter_context(self.collector)
+        self._stack.enter_context(use_value(DISPLAY, self._show_count))
         if self._choices:
             log.info("%s", "; ".join(self._choices))
             self._progress.write_notice("\n".join(self._choices))
@@ -108,6 +110,9 @@ class FitProgressDisplay:
         self._progress.write_notice(text)
         if self._cell is not None:
             self._cell.show_notes(text.splitlines())
+
+    def _show_count(self, text: str) -> None:
+        self._progress._count = self.collector.count = text
 
     def _offer_dashboard(self, host: str, port: int) -> None:
         if board.is_serving:

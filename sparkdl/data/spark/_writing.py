@@ -18,6 +18,7 @@ import pyarrow as pa
 from pyspark import TaskContext
 from pyspark.sql import DataFrame
 
+from sparkdl._counting import COUNTER
 from sparkdl.compiled.background import compile_in_background
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard
@@ -139,6 +140,8 @@ class ShardJobs:
     def _bind_encoder(
         self, table: int, read: TableReader, placement: Placement
     ) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
+        if (counter := COUNTER.get()) is not None:
+            read = partial(_read_and_count, read, counter.tally)
         return partial(_encode_partition, self.packings, table, read, placement, self.tables[table].is_validation)
 
 
@@ -164,6 +167,12 @@ def _get_partition_index() -> int:
     context = TaskContext.get()
     assert context is not None
     return context.partitionId()
+
+
+def _read_and_count(read: TableReader, tally: Any, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    for batch in read(batches):
+        yield batch
+        tally.add(batch.num_rows)
 
 
 def _encode_partition(

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from sparkdl._counting import COUNTER
 from sparkdl._typing import Shape
 from sparkdl.data.spark._input_plan import LISTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
 from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_name
@@ -28,6 +29,8 @@ PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that i
 SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
 DECODE_SPEEDUP = 8  # of decoding Parquet over storing cheap rows. More tasks per row group would mostly skip rows.
 LONG_SCORING_TASKS = 16  # with less work than this many tasks, a cheap model keeps the partitions of its input
+COUNTED_TASK_ROWS = 250  # least rows of a task that is split off to report progress
+MAX_WAVES = 20
 TASK_OPERATIONS = 2e10  # of a network, per task
 
 
@@ -67,7 +70,7 @@ def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> 
     rows = count_rows_per_partition(scan)
     filled = max(1, sum(map(bool, rows)))
     if has_expensive_rows(spec):
-        return ParquetRowRanges.divide(scan, rows, max(slots, filled))
+        return ParquetRowRanges.divide(scan, rows, max(slots * _count_waves(slots), filled))
     work = max(plan.work, sum(rows) * plan.row_bytes / TASK_ROW_BYTES)
     if min(work, filled) >= slots:
         return scan
@@ -84,7 +87,7 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
     numbered = df.select(*columns, F.monotonically_increasing_id().alias(POSITION))
     partitions = plan.partitions
     if has_expensive_rows(spec):
-        tasks = max(slots, partitions or 0)
+        tasks = max(slots * _count_waves(slots), partitions or 0)
         is_spread = slots * ROW_GROUP_BYTES < plan.source_bytes < math.inf and (partitions or slots) >= slots
         shuffles = tasks > 1 and not is_spread
     elif plan.work < slots and (partitions or math.inf) > tasks:
@@ -128,6 +131,12 @@ def split_for_scoring(
         return df
     numbered = df.select("*", F.monotonically_increasing_id().alias(POSITION))
     return numbered.repartitionByRange(tasks, POSITION).sortWithinPartitions(POSITION).drop(POSITION)
+
+
+def _count_waves(slots: int) -> int:
+    """Return how many tasks each slot runs while rows are counted, since a task reports its rows only when it ends."""
+    counter = COUNTER.get()
+    return 1 if counter is None else _round_to_tasks(counter.total / (slots * COUNTED_TASK_ROWS), MAX_WAVES)
 
 
 def _weigh_network(plan: InputPlan, row_operations: float) -> float:

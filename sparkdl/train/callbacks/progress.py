@@ -125,6 +125,7 @@ class Progress(Callback):
         self._lines = ThrottledWriter(stream, interval_s, rare)
         self._bar: Any = None
         self._status: _PeriodicStatusRefresher | None = None
+        self._count = ""  # replaces the name of the phase while rows are counted
         self._in_main_thread = True
         self._depth = 0  # nesting depth of `with` blocks: a job may open one around the fit's
         self._started = 0.0
@@ -158,7 +159,7 @@ class Progress(Callback):
             return
         if _supports_progress_bar(self._lines.out):
             bar = _get_tqdm_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
-            self._status = _PeriodicStatusRefresher(bar.refresh, bar.close)
+            self._status = _PeriodicStatusRefresher(lambda: bar.set_description_str(self._count or name), bar.close)
         else:
             self._lines.write_if_due(name)
             self._status = _PeriodicStatusRefresher(partial(self._write_phase_elapsed_time, name, time.monotonic()))
@@ -250,7 +251,7 @@ class Progress(Callback):
     def _write_phase_elapsed_time(self, phase: str, start_time: float) -> None:
         """Write how long a preparation phase, such as reading the data, has been running. Output is rate-limited."""
         if self._lines.is_line_due:
-            self._lines.write(f"{phase}  {format_duration(time.monotonic() - start_time)}")
+            self._lines.write(f"{self._count or phase}  {format_duration(time.monotonic() - start_time)}")
 
     def _close_progress_bars(self) -> None:
         for shown in (self._status, self._bar):

@@ -38,6 +38,7 @@ RUNTIME = {
 }
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
+    "_counting": set(),
     "_images": set(),
     "_security": set(),
     "spark_settings": set(),
@@ -87,6 +88,7 @@ MAY_IMPORT: dict[str, set[str]] = {
 }
 SHARED = {
     "_compat",
+    "_counting",
     "_images",
     "_security",
     "spark_settings",

@@ -1,0 +1,96 @@
+"""The count of rows and the time left during slow passes, such as those through a pretrained encoder."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, TypeVar
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+TICK_S = 1.0  # between the updates of a display
+LINE_S = 10.0  # least time between logged lines; it grows with the elapsed time
+
+
+@dataclass
+class _Tally:
+    value: int = 0
+
+    def add(self, term: int) -> None:
+        self.value += term
+
+
+@dataclass(frozen=True)
+class RowCounter:
+    """How far a pass over `total` rows is. Each row adds `per_row` to the `tally`, which may be a Spark accumulator."""
+
+    title: str
+    total: int
+    per_row: int = 1
+    tally: Any = field(default_factory=_Tally)
+
+    def describe(self, elapsed_s: float) -> str:
+        """Return the title, the count and the time left. Rows that are read again count from the start."""
+        if not (done := self.tally.value // self.per_row):
+            return f"{self.title} {self.total:,} rows"
+        left = -done % self.total
+        eta = timedelta(seconds=round(elapsed_s * left / done))
+        return f"{self.title} {self.total - left:,} of {self.total:,} rows, {eta} left"
+
+
+DISPLAY = ContextVar[Callable[[str], None] | None]("count_display", default=None)  # takes "" when a count ends
+COUNTER = ContextVar[RowCounter | None]("row_counter", default=None)
+
+
+@contextmanager
+def use_value(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Set a context variable for the duration of a block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def add_rows(count: int) -> None:
+    """Add to this thread's counter, if it has one."""
+    if (counter := COUNTER.get()) is not None:
+        counter.tally.add(count)
+
+
+@contextmanager
+def show_count(counter: RowCounter, *, uses_stderr: bool = False) -> Iterator[None]:
+    """Make `counter` this thread's counter. While the block runs, log it and show it in the fit's display, if any."""
+    show = DISPLAY.get() or (lambda text: None)
+    ended = threading.Event()
+    began = time.monotonic()
+
+    def report() -> None:
+        due = LINE_S
+        while counter.total and not ended.wait(TICK_S):
+            elapsed = time.monotonic() - began
+            show(text := counter.describe(elapsed))
+            if elapsed >= due:
+                due = elapsed + max(LINE_S, elapsed / 4)
+                log.info("%s", text)
+                if uses_stderr and not log.isEnabledFor(logging.INFO):
+                    sys.stderr.write(f"{text}\n")
+
+    thread = threading.Thread(target=report, name="sparkdl-count", daemon=True)
+    thread.start()
+    try:
+        with use_value(COUNTER, counter):
+            yield
+    finally:
+        ended.set()
+        thread.join()
+        show("")
