@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 import json
 import logging
+import operator
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -16,6 +17,7 @@ from safetensors.numpy import save
 
 from sparkdl import nn
 from sparkdl._compat import check_format_version
+from sparkdl._counting import RowCounter, add_rows, show_count
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
@@ -43,7 +45,8 @@ log = logging.getLogger(__name__)
 CONFIG = "config.json"
 FORMAT_VERSION = 1
 LORA_RANK = 8
-BATCH_TEXTS = 4096  # tokenized and sorted by length together
+BATCH_TEXTS = 4096  # tokenized together
+COUNTED_ROWS = 256  # most rows between two updates of the progress
 BATCH_PIXELS = 8 * 224 * 224
 
 
@@ -105,18 +108,25 @@ class Encoder:
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
 
+        If the number of values is known, a call of over ten seconds writes the count and the time left to stderr, or to
+        the log if its level is INFO.
+
         Args:
-            values: Strings, or images as file contents or uint8 arrays (H, W, C).
+            values: Strings, or images as file contents or uint8 arrays (H, W, C). They may be a pandas, Polars or Arrow
+                column, or a local frame with one column.
 
         Returns:
             A float32 array (N, dim). None and blank text give zero vectors.
 
         Raises:
             DataError: If a value has the wrong type or an image cannot be decoded.
+            TypeError: If `values` is a single value, a dict, a Spark DataFrame or a frame with several columns.
         """
-        if isinstance(values, str | bytes):
-            raise InvalidTypeError("encode takes a list of values; got a single one. Write encode([value]).")
-        remaining: Any = iter(values)
+        column = _select_single_column(values)
+        with show_count(RowCounter("embedding", operator.length_hint(column)), uses_stderr=True):
+            return self._embed_values(value.as_py() if hasattr(value, "as_py") else value for value in column)
+
+    def _embed_values(self, remaining: Iterator[Any]) -> Array:
         chunks, truncated = [np.empty((0, self.dim), np.float32)], 0
         while batch := list(itertools.islice(remaining, self._rows_per_batch)):
             if isinstance(self.processor, Tokenizer):
@@ -145,10 +155,11 @@ class Encoder:
             for part in path:
                 node = node.setdefault(part, {})
             node[leaf] = value
-        y, step = np.empty((len(x), self.dim), np.float32), self._rows_per_batch
+        y, step = np.empty((len(x), self.dim), np.float32), min(self._rows_per_batch, COUNTED_ROWS)
         with use_precision(self.precision, flushes=True), self._packed_weights.reuse():
             for start in range(0, len(x), step):
                 y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
+                add_rows(min(step, len(x) - start))
         return y
 
     def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder:
@@ -286,3 +297,20 @@ class Encoder:
 
     def _dequantize_weights(self) -> dict[str, Array]:
         return {name: np.asarray(value) for name, value in self._require_weights().items()}
+
+
+def _select_single_column(values: Any) -> Any:
+    """Return the values of a list, a column or a frame. Iterating over a frame or a dict would give its names."""
+    if isinstance(values, str | bytes):
+        raise InvalidTypeError("encode takes a list of values; got a single one. Write encode([value]).")
+    if type(values).__module__.startswith("pyspark"):
+        raise InvalidTypeError("encode takes a local list or column; got Spark's. Use sparkdl.ml.PretrainedEncoder.")
+    if isinstance(values, Mapping):
+        raise InvalidTypeError("encode takes a list or one column; got a dict. Pass one entry, or its values().")
+    if hasattr(type(values), "columns"):
+        names = list(getattr(values, "column_names", values.columns))
+        if len(names) != 1:
+            raise InvalidTypeError(f"encode takes one column; got a frame with {names}. Write encode(frame[name]).")
+        values = values[names[0]]
+    # pandas marks missing values as NaN or NA.
+    return values.astype(object).where(values.notna(), None) if hasattr(values, "notna") else values

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from sparkdl._counting import RowCounter, show_count
 from sparkdl._typing import Array, Shape
 from sparkdl.apps.text.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PROBE_ROWS = 20_000  # most rows whose features the driver collects
+ROUND_ROWS = 250  # of each shard between two updates of the progress
+MAX_ROUNDS = 20
 
 
 def list_frozen_encoder_param_globs(net: Layer, in_shape: Shape) -> list[str]:
@@ -142,25 +145,33 @@ def fit_output_layer(
     views = model.layout.view_by_name(run.params)
     if not encoders or len(model.out_shape) != 1 or not {f"{head}W", f"{head}b"} <= views.keys():
         return
-    log.info("fitting the output layer on %s rows before fine-tuning", f"{min(PROBE_ROWS, task.info.train_rows):,}")
-    with backend.share((*remove_head(model, run.params), task.info)) as broadcast:
-        batches = backend.tree_aggregate(shards, partial(_compute_output_layer_inputs, broadcast), operator.add, 1)
-    x, y, w = (np.concatenate(arrays) for arrays in zip(*batches, strict=True))
+    rows = len(range(0, task.info.train_rows, math.ceil(task.info.train_rows / PROBE_ROWS)))
+    log.info("fitting the output layer on %s rows before fine-tuning", f"{rows:,}")
+    rounds = min(MAX_ROUNDS, math.ceil(rows / (ROUND_ROWS * len(shards.handles))))
+    batches: dict[tuple[int, int], tuple[Array, ...]] = {}
+    counter = RowCounter("fitting the output layer on", rows)
+    with backend.share((*remove_head(model, run.params), task.info)) as broadcast, show_count(counter):
+        for k in range(rounds):
+            compute = partial(_compute_output_layer_inputs, broadcast, slice(k, None, rounds))
+            batches |= (found := backend.tree_aggregate(shards, compute, operator.or_, 1))
+            counter.tally.add(sum(len(x) for x, _, _ in found.values()))
+    x, y, w = (np.concatenate(arrays) for arrays in zip(*map(batches.__getitem__, sorted(batches)), strict=True))
     views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
 
 
 def _compute_output_layer_inputs(
-    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], shard: ShardHandle
-) -> list[tuple[Array, ...]]:
-    """Compute the output layer's inputs for a sample of one shard's rows, with their targets and sample weights."""
+    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], chosen: slice, shard: ShardHandle
+) -> dict[tuple[int, int], tuple[Array, ...]]:
+    """Compute the output layer's inputs, targets and weights for some batches of a shard's sample, by position."""
     model, params, info = broadcast.value
     stride = math.ceil(info.train_rows / PROBE_ROWS)
     offset = info.get_shard_start_row(shard.part)
-    batches = list[tuple[Array, ...]]()
+    batches: dict[tuple[int, int], tuple[Array, ...]] = {}
     with closing(ShardReader(shard, info)) as reader:
         index = np.arange(-offset % stride, info.train_counts[shard.part], stride)
         step = model.choose_inference_batch_size(np.float64)
-        for start in range(0, len(index), step):
+        for start in range(0, len(index), step)[chosen]:
             x, y, w = reader.read_training_batch(index[start : start + step])
-            batches.append((model.predict_raw(params, x), y, np.ones(len(y), params.dtype) if w is None else w))
+            weights = np.ones(len(y), params.dtype) if w is None else w
+            batches[shard.part, start] = model.predict_raw(params, x), y, weights
     return batches
