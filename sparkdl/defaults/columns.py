@@ -43,6 +43,7 @@ class Encodings(NamedTuple):
         finds_vector_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
         keeps_layers_sparse: Whether an estimator's `layers` read only the nonzero entries of such a vector.
         reads_contents: Whether the values in lists, and not only their types, decide how the lists are read.
+        follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
     """
 
     min_identifier_count: int = 2
@@ -51,6 +52,7 @@ class Encodings(NamedTuple):
     finds_vector_numbers: bool = False
     keeps_layers_sparse: bool = False
     reads_contents: bool = False
+    follows_modules: bool = False
 
 
 INFERENCE = VersionTable(
@@ -67,7 +69,7 @@ ENCODINGS = VersionTable(
     {
         7: {"large_table_rows": 100_000},
         8: {"min_marked_rows": 400, "finds_vector_numbers": True, "keeps_layers_sparse": True},
-        9: {"reads_contents": True},
+        9: {"reads_contents": True, "follows_modules": True},
     },
 )
 
@@ -97,6 +99,11 @@ def may_keep_layers_sparse(given: DataSpec) -> bool:
 def may_read_contents(given: DataSpec) -> bool:
     """Return whether the values in lists decide how the lists are read, in the version of the user's spec."""
     return ENCODINGS.select_requested(given).reads_contents
+
+
+def may_follow_module(given: DataSpec) -> bool:
+    """Return whether a PyTorch module's label names and own loss take precedence in the version of the user's spec."""
+    return ENCODINGS.select_requested(given).follows_modules
 
 
 def fill_identifier_defaults(spec: DataSpec) -> DataSpec:

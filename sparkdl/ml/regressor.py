@@ -14,10 +14,11 @@ from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.api.training.keywords import explain_unsupported_keywords
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
-from sparkdl.nn import MSE, Loss
+from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks import OutputColumns
+from sparkdl.tasks.registry import REGRESSION
 from sparkdl.train import Callback, Training
 from sparkdl.train.config import Effort
 
@@ -78,9 +79,9 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         super().__init__()
         self.setParams(**self._input_kwargs)
 
-    def create_model_and_default_loss(self) -> tuple[NeuralNetworkRegressionModel, MSE]:
+    def create_model_and_default_loss(self) -> tuple[NeuralNetworkRegressionModel, Loss]:
         """Return an empty regression model and the default loss, mean squared error."""
-        return NeuralNetworkRegressionModel(), MSE()
+        return NeuralNetworkRegressionModel(), REGRESSION.default_loss
 
 
 class NeuralNetworkRegressionModel(NetworkModel, RegressionModel[Any]):

@@ -10,15 +10,17 @@ from typing import Any
 
 from sparkdl.api.training.columns import Column, has_positions, scales_arrays
 from sparkdl.data import DataSpec, PaddedTensor, Tensor
+from sparkdl.data.io.arrow import get_logical_type, is_list
+from sparkdl.defaults.columns import may_follow_module
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.binding import Signature, stack_columns
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
 from sparkdl.nn.torch.capture import FixedLengthError
-from sparkdl.nn.torch.losses import create_token_loss, wrap_own_loss
+from sparkdl.nn.torch.losses import computes_same_loss, create_token_loss, wrap_own_loss
 from sparkdl.nn.torch.modules import ImportedModule, import_for_inputs
-from sparkdl.tasks.registry import rules_out_classes
+from sparkdl.tasks.registry import is_fallback_loss, rules_out_classes
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +99,18 @@ def _find_padding(module: Any, spec: DataSpec, column: str) -> int:
 def _import_with_loss(
     module: Any, spec: DataSpec, inputs: dict[Column, Argument], labels: Sequence[Column], loss: Any
 ) -> tuple[ImportedModule, Any]:
-    if loss is None and (names := _find_label_arguments(module, spec)):
+    names = _find_label_arguments(module, spec, labels)
+    if names and is_fallback_loss(loss) and may_follow_module(spec) and labels[0].element != "string":
+        try:
+            imported, own = _import_with_loss(module, spec, inputs, labels, None)
+        except ValueError as error:
+            log.warning("%s gets the loss %s instead of its own: %s", type(module).__name__, loss, error)
+        else:
+            if imported.own_loss is None:
+                return imported, loss
+            if not computes_same_loss(own, loss):  # else the built-in one is better, because it has metrics
+                return imported, own
+    if names and loss is None:
         imported = _import_with_labels(module, spec, inputs, names, _describe_labels(labels, inputs))
     else:
         imported = _bind_and_import(module, spec, inputs)
@@ -137,11 +150,14 @@ def _import_with_labels(
     return imported
 
 
-def _find_label_arguments(module: Any, spec: DataSpec) -> tuple[str, ...]:
+def _find_label_arguments(module: Any, spec: DataSpec, labels: Sequence[Column]) -> tuple[str, ...]:
     """Return the arguments of `forward` that are named after the label columns, or else `labels` if there is one."""
     free = Signature(module).named.keys() - {*spec.features, *spec.arguments}
-    if not spec.label_columns or spec.tags or free >= set(spec.label_columns):
-        return () if spec.tags else spec.label_columns
+    strings = [get_logical_type(column.arrow_type) for column in labels if column.element == "string"]
+    if spec.tags or any(is_list(kind) or rules_out_classes(spec) for kind in strings):
+        return ()
+    if free >= set(spec.label_columns):
+        return spec.label_columns
     return ("labels",) if "labels" in free else ()
 
 

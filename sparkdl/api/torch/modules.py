@@ -16,6 +16,7 @@ import numpy as np
 from sparkdl._typing import Label, Shape
 from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.sources import _open_source
+from sparkdl.api.torch._labels import follow_label_names
 from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
@@ -154,6 +155,10 @@ def _adapt_to_graph(
     _warn_of_padded_labels(loss, features, labels)
     if imported is not None:
         imported.attach_loss(given, loss)
+        if isinstance(loss, GraphLoss) and loss.link == "last_softmax":
+            loss = replace(loss, class_names=imported.label_names)
+        elif imported.label_names and classes is None and [column.element for column in labels] == ["string"]:
+            spec, classes = follow_label_names(data, spec, loss, imported.label_names)
         graph, settings = _complete_import(imported, data, spec, settings, features)
     if loss is None:
         _check_default_loss(graph)

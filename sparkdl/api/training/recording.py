@@ -40,6 +40,7 @@ def record_call(
     arguments = {
         **vars(settings),
         "net": UNRECORDED if net is None or repr(mask_arguments(net)) != repr(net.args) else net,
+        "loss": None if request.module and request.module.own_loss is not None else settings.loss,
         # A PyTorch scheduler needs the optimizer object that it was created for.
         "optimizer": UNRECORDED if isinstance(settings.schedule, PendingSchedule) else settings.optimizer,
         "spec": pin_version(spec, info.spec, request.strategy),

@@ -45,6 +45,7 @@ class GraphLoss(Loss):
         ignore_index: A class label whose rows are ignored. `fit` drops them from the data.
         is_batch_mean: Whether the graph gives every row the mean loss of its batch, which rules out sample weights.
         predicted: Number of leading outputs that are predictions, if the others serve only the loss.
+        class_names: The names of the classes, if there is one class per position.
     """
 
     graph: Layer
@@ -56,6 +57,7 @@ class GraphLoss(Loss):
     ignore_index: int | None = field(default=None, kw_only=True)
     is_batch_mean: bool = field(default=False, kw_only=True)
     predicted: int | None = field(default=None, kw_only=True)
+    class_names: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -144,3 +146,10 @@ class GraphLoss(Loss):
         first = int(any(y.varying_axis is not None for y in outputs))
         if math.prod(out_shape[first:]) != math.prod((shape := infer_joined_shape(outputs))[first:]):
             raise InvalidValueError(f"GraphLoss takes outputs of shape {shape}; got {out_shape}.")
+
+
+def decode_positions(y: Array, class_names: tuple[str, ...]) -> Array:
+    """Probabilities y (N, T, classes), NaN for padding -> each row's list of classes, or None if it is invalid."""
+    names = np.array(class_names or range(y.shape[-1]), object)
+    rows = (names[p.argmax(-1)[~np.isnan(p[:, 0])]].tolist() or None for p in y)
+    return np.fromiter(rows, object, len(y))

@@ -234,11 +234,23 @@ def wrap_own_loss(graph: OperatorGraph, allows_classes: bool) -> Loss | None:
     if has_classes and not others and (classes := prediction.shape[0]) <= MAX_COMPARED_CLASSES:
         y = np.arange(ROWS + classes) % classes
         z = 4 * np.resize(draw_outputs(prediction.shape), (len(y), classes))
-        with use_numpy_in_thread():
-            own, default = (each(z, y, None) for each in (loss, SoftmaxCrossEntropy()))
-        if np.allclose(own[:2], default[:2]) and np.allclose(own[2], default[2]):
+        if _agree(loss, SoftmaxCrossEntropy(), z, y):
             return None
     return loss
+
+
+def computes_same_loss(own: Loss | None, other: Loss) -> bool:
+    """Return whether a module's own loss equals a built-in one that takes one target per output."""
+    if not isinstance(own, GraphLoss) or own.predicted or own.pads_targets:
+        return False
+    z = 4 * draw_outputs(own._graph.inputs[0].shape or (1,))
+    return z[0].size == math.prod(own.target_shape) and _agree(own, other, z, (z[::-1] > 0).astype(z.dtype))
+
+
+def _agree(first: Loss, second: Loss, z: Array, y: Array) -> bool:
+    with use_numpy_in_thread():
+        a, b = (each(z, y, None) for each in (first, second))
+    return np.allclose(a[:2], b[:2]) and np.allclose(a[2], b[2])
 
 
 def _squeeze(shape: Shape) -> Shape:

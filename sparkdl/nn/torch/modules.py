@@ -22,6 +22,7 @@ from sparkdl.nn.torch.assembly import Imported, describe_source, import_module, 
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
 from sparkdl.nn.torch.capture import BATCH_SIZE, UnsupportedModuleError, make_examples
 from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate, start_training
+from sparkdl.nn.torch.label_names import read_label_names, write_label_names
 from sparkdl.nn.torch.losses import to_standard_loss
 from sparkdl.nn.torch.rewrites import simplify_torch, widen_results
 from sparkdl.nn.torch.splitting import Differences, Split
@@ -47,6 +48,7 @@ class ImportedModule:
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
         read_raw_rows: Returns the first rows (N, width) of the user's data if the fit rounds them, or else None.
         plain_net: The fit's network as sparkdl 0.4.0 imported it.
+        label_names: The names that the module's configuration gives to its classes, if any.
         differences: How a minibatch differs from its parts, once that has been verified.
     """
 
@@ -55,6 +57,8 @@ class ImportedModule:
         self.own_loss = imported.loss
         trained = {key for v in imported.graph.variables if v.role == "parameter" for key in v.keys}
         self.copy = copy_module(imported.source.module, omitted=trained)
+        names = read_label_names(self.copy)
+        self.label_names = names if imported.graph.outputs[0].shape[-1:] == (len(names),) else ()
         self.takes_channels_first = False
         self.read_raw_rows: Callable[[int], Array | None] = lambda count: None
         self.plain_net = imported.plain
@@ -125,8 +129,10 @@ def copy_module(module: Any, *, omitted: Collection[str] = ()) -> Any:
         return copy.deepcopy(module, copies)
 
 
-def load_trained_state(module: Any, state: Mapping[str, Any], unsaved: Mapping[str, Array]) -> Any:
-    """Return a copy of a module in evaluation mode, with a state dict and with buffers that such a dict omits.
+def load_trained_state(
+    module: Any, state: Mapping[str, Any], unsaved: Mapping[str, Array], *, labels: Sequence[Any] = ()
+) -> Any:
+    """Return a copy of a module in evaluation mode, with a state dict, the buffers that it omits, and the `labels`.
 
     Raises:
         ConfigError: If the module has other parameters.
@@ -141,6 +147,7 @@ def load_trained_state(module: Any, state: Mapping[str, Any], unsaved: Mapping[s
     for name, buffer in trained.named_buffers(remove_duplicate=False):
         if name in unsaved:
             buffer.copy_(torch.tensor(unsaved[name]))
+    write_label_names(trained, labels)
     trained.eval()
     return trained
 
