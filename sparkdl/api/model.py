@@ -156,6 +156,7 @@ class TrainedModel:
             Labels of shape (N,), with the type they had in training. Invalid rows that the model skips are None. For a
                 multi-label model, each entry is a list of the labels with a probability above 0.5. An anomaly detector
                 gives True for the rows whose score exceeds `threshold`, and a segmentation model masks (N, H, W).
+                A PyTorch module with one class per position gives a list for each row.
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
@@ -865,7 +866,8 @@ class TrainedModel:
                 model holds no code.
 
         Returns:
-            The new `torch.nn.Module`. It returns raw outputs such as logits, and does no preprocessing.
+            The new `torch.nn.Module`. It returns raw outputs such as logits, and does no preprocessing. The
+                configuration of a transformers module gets the trained labels if they are strings.
 
         Raises:
             ConfigError: If the network was not imported from PyTorch, or `module` is missing or has other parameters.
@@ -889,7 +891,7 @@ class TrainedModel:
         values = self.model.layout.view_by_name(self.params)
         buffers = [v for v in cast(OperatorGraph, self.model.net).variables if v.role == "buffer"]
         unsaved = {v.name: read_buffer(v, values, v.dtype) for v in buffers if not v.keys and v.name in values}
-        return load_trained_state(module, state, unsaved)
+        return load_trained_state(module, state, unsaved, labels=self.classes or self.targets)
 
     def __getstate__(self) -> dict[str, Any]:
         return _drop_caches(vars(self))

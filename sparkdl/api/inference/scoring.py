@@ -25,7 +25,8 @@ from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs, concatenate_padded
-from sparkdl.nn import Model, OperatorGraph, unwrap_loss
+from sparkdl.nn import GraphLoss, Model, OperatorGraph, unwrap_loss
+from sparkdl.nn.losses.graph import decode_positions
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES
@@ -301,6 +302,8 @@ class Scorer:
 
     def decode_labels(self, y: Array) -> Array:
         """Convert the probabilities from `predict` to class labels (N,), with None for invalid rows."""
+        if isinstance(loss := self.model.loss, GraphLoss) and loss.link == "last_softmax":
+            return decode_positions(y, loss.class_names)
         return self._decoder.decode_labels(y, self.outputs)
 
     def convert_labelled_batch_to_arrays(

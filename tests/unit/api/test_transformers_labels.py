@@ -1,0 +1,135 @@
+"""Imported transformers modules keep their label names and their own loss."""
+
+import enum
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import sparkdl
+from sparkdl import DataSpec, nn
+from sparkdl.config import ModelConfig
+
+torch = pytest.importorskip("torch")
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
+
+NAMES = ("refund", "card", "fee")
+PLACEHOLDERS = ("LABEL_0", "LABEL_1", "LABEL_2")
+X = np.random.default_rng(0).normal(size=(24, 2)).tolist()
+
+
+class Named(torch.nn.Linear):
+    def __init__(self, names=NAMES):
+        super().__init__(2, len(names))
+        self.config = pytest.importorskip("transformers").BertConfig(id2label=dict(enumerate(names)))
+
+
+class OwnLoss(torch.nn.Linear):
+    def __init__(self, power):
+        super().__init__(2, 1)
+        self.power = power
+
+    def forward(self, x, labels=None):
+        z = super().forward(x)
+        return z if labels is None else (((z[:, 0] - labels).abs() ** self.power).mean(), z)
+
+
+def fit(rows, *arguments, **options):
+    return sparkdl.fit(pd.DataFrame(rows), *arguments, epochs=1, workers=1, **options)
+
+
+@pytest.mark.parametrize(
+    ("names", "labels", "expected", "warns"),
+    [
+        (NAMES, NAMES, NAMES, False),
+        (NAMES, NAMES[:2], NAMES, False),
+        (PLACEHOLDERS, NAMES, tuple(sorted(NAMES)), False),
+        (("c", "b", "card"), NAMES, tuple(sorted(NAMES)), True),
+    ],
+)
+def test_classes_and_the_copy_agree(names, labels, expected, warns, caplog):
+    module = Named(names)
+    model = fit({"x": X, "y": list(labels) * (24 // len(labels))}, module, label="y")
+    config = model.to_torch().config
+    assert model.classes == tuple(config.id2label.values()) == tuple(config.label2id) == expected
+    assert tuple(module.config.id2label.values()) == names
+    assert ("label2id" in caplog.text, "id2label" in caplog.text) == (warns, warns)
+
+
+@pytest.mark.parametrize("call", [{"label": "y"}, {"spec": DataSpec("x", "y")}])
+def test_tags_follow_the_names(call):
+    model = fit({"x": X, "y": [["card", "refund"], ["card"], []] * 8}, Named(), **call)
+    assert model.targets == NAMES
+
+
+def test_a_checkpoint_with_sorted_classes_resumes(tmp_path):
+    rows = pd.DataFrame({"x": X, "y": NAMES * 8})
+    for epochs, names in enumerate((PLACEHOLDERS, NAMES), 1):
+        model = sparkdl.fit(rows, Named(names), DataSpec("x", "y"), epochs=epochs, checkpoints=tmp_path, workers=1)
+    assert model.classes == tuple(sorted(NAMES))
+
+
+def test_earlier_defaults_sort_the_classes():
+    model = fit({"x": X, "y": NAMES * 8}, Named(), DataSpec("x", "y", defaults_version=8))
+    assert model.classes == tuple(sorted(NAMES))
+
+
+def test_a_configured_function_follows_the_names():
+    net = ModelConfig(function=f"{__name__}:Named")
+    assert fit({"x": X, "y": NAMES * 8}, net, label="y").classes == NAMES
+
+
+def test_a_search_follows_the_names():
+    from sparkdl.samplers import GridSearch
+    from sparkdl.tuning import search
+
+    rows = pd.DataFrame({"x": X, "y": NAMES * 8})
+    spec = DataSpec("x", "y")
+    result = search(rows, Named(), spec, {"optimizer.lr": [0.1]}, valid=rows, sampler=GridSearch())
+    assert result.model.classes == NAMES
+
+
+@pytest.mark.parametrize(
+    ("power", "loss", "expected"), [(3, None, nn.GraphLoss), (2, None, nn.MSE), (3, "mse", nn.MSE)]
+)
+def test_the_short_call_prefers_the_own_loss(power, loss, expected):
+    model = fit({"x": X, "y": np.linspace(0, 1, 24)}, OwnLoss(power), label="y", loss=loss)
+    assert type(nn.unwrap_loss(model.model.loss)) is expected
+
+
+def test_the_estimators_keep_the_loss_and_the_names(spark):
+    from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
+
+    df = spark.createDataFrame([(x, x[0], NAMES[i % 3]) for i, x in enumerate(X)], ["features", "label", "topic"])
+    options = {"training": {"epochs": 1}, "numWorkers": 1}
+    regressor = NeuralNetworkRegressor(network=OwnLoss(3), **options).fit(df)
+    assert isinstance(regressor.trained.model.loss, nn.GraphLoss)
+    assert len(regressor.transform(df).collect()) == 24
+    assert NeuralNetworkClassifier(network=Named(), labelCol="topic", **options).fit(df).trained.classes == NAMES
+
+
+def test_a_token_classifier_gives_a_name_per_position(tmp_path):
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+    config = transformers.BertConfig(vocab_size=9, id2label=dict(enumerate(NAMES)), **sizes)
+    ids = [list(range(1, 4 + i % 5)) for i in range(24)]
+    masks = [[1] * len(row) for row in ids]
+    rows = {"input_ids": ids, "attention_mask": masks, "labels": [[k % 3 for k in row] for row in ids]}
+    fit(rows, transformers.BertForTokenClassification(config), label="labels").save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    best = model.predict(rows).argmax(-1)
+    expected = [[NAMES[k] for k in each[: len(row)]] for each, row in zip(best, ids, strict=True)]
+    assert model.predict_labels(rows).tolist() == expected
+
+
+def test_a_mode_in_an_enum_is_no_lost_state(caplog):
+    modes = enum.Enum("Mode", ["EVAL", "TRAIN"])
+
+    class Switching(torch.nn.Linear):
+        def train(self, mode=True):
+            self.mode = modes(1 + mode)
+            return super().train(mode)
+
+    fit({"x": X, "y": NAMES * 8}, Switching(2, 3).train(), label="y")
+    assert "may not train" not in caplog.text
