@@ -158,6 +158,7 @@ class TrainedModel:
                 gives True for the rows whose score exceeds `threshold`, and a segmentation model masks (N, H, W).
                 A tagger gives a list of tags for a list of words or steps. For a string it gives a list of entities,
                 each a dict with "label", "start", "end", "text" and "score".
+                A PyTorch module with one class per position gives a list for each row.
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
@@ -889,7 +890,8 @@ class TrainedModel:
                 model holds no code.
 
         Returns:
-            The new `torch.nn.Module`. It returns raw outputs such as logits, and does no preprocessing.
+            The new `torch.nn.Module`. It returns raw outputs such as logits, and does no preprocessing. The
+                configuration of a transformers module gets the trained labels if they are strings.
 
         Raises:
             ConfigError: If the network was not imported from PyTorch, or `module` is missing or has other parameters.
@@ -913,7 +915,7 @@ class TrainedModel:
         values = self.model.layout.view_by_name(self.params)
         buffers = [v for v in cast(OperatorGraph, self.model.net).variables if v.role == "buffer"]
         unsaved = {v.name: read_buffer(v, values, v.dtype) for v in buffers if not v.keys and v.name in values}
-        return load_trained_state(module, state, unsaved)
+        return load_trained_state(module, state, unsaved, labels=self.classes or self.targets)
 
     def __getstate__(self) -> dict[str, Any]:
         return _drop_caches(vars(self))
