@@ -15,6 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidTypeError, InvalidValueError
+from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.matmul import add_matmul, matmul
 
 Grads = MutableMapping[str, Any]  # same structure as Params; accumulated in place: g["W"] += ...
@@ -46,12 +47,12 @@ class FrozenGradientPlaceholder:
 
     __slots__ = ("like",)
 
-    def __init__(self, like: Array) -> None:
+    def __init__(self, like: Array | Int8Matrix) -> None:
         self.like = like
 
     def get_initialized_array(self) -> Array:
         """Return a temporary array of zeros, so that a gradient added for this frozen parameter is discarded."""
-        return np.zeros_like(self.like)
+        return np.zeros(self.like.shape, self.like.dtype)
 
 
 class Gradients(MutableMapping[str, Any]):
@@ -174,8 +175,8 @@ def _get_gradient_array(accumulator: Any) -> Array:
 
 
 def _create_gradient_accumulator(value: Any, uninitialized: bool) -> Any:
-    if not isinstance(value, np.ndarray):
+    if not isinstance(value, np.ndarray | Int8Matrix):
         return Gradients(value, uninitialized)
-    if not value.flags.writeable:
+    if isinstance(value, Int8Matrix) or not value.flags.writeable:
         return FrozenGradientPlaceholder(value)
     return LazilyZeroedGradient(value) if uninitialized else value

@@ -303,6 +303,7 @@ class Layer(ABC):
 
     is_imported: ClassVar[bool] = False  # whether the fields describe a program, and are no settings
     reads_raw_inputs: ClassVar[bool] = False  # whether a fit must not embed the columns for it
+    skips_padding: ClassVar[bool] = False  # whether the cost follows the rows' own lengths instead of the input shape
     has_varying_outputs: ClassVar[bool] = False  # whether axis 1 of the output is as long as the batch's longest row
 
     def measure_outputs(self, x: Array) -> Array:

@@ -40,6 +40,7 @@ Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  
 CHUNK_ROWS = 1024
 CHUNK_BYTES = 32 << 20
 MIN_CHUNK_ROWS = 8
+PACKED_CHUNK_ROWS = 128  # a text encoder cuts its own chunks, and most texts are far shorter than its limit
 NON_AVX512_FACTOR = (
     4  # chunks may be this much larger without AVX-512, where large matrix products matter more than the cache
 )
@@ -195,8 +196,13 @@ class Model:
         """
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
         factor = NON_AVX512_FACTOR if are_kernels_enabled(dtype) and not has_avx512() else 1
-        cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activations_per_sample, 1))
+        cached_rows = max(self._least_chunk_rows, factor * max_values // max(self._activations_per_sample, 1))
         return max(1, min(CHUNK_ROWS, cached_rows, max_values // max(math.prod(self.in_shape), 1)))
+
+    @cached_property
+    def _least_chunk_rows(self) -> int:
+        is_packed = any(layer.skips_padding for layer, _ in iter_layers(self.net, self.in_shape))
+        return PACKED_CHUNK_ROWS if is_packed else MIN_CHUNK_ROWS
 
     @cached_property
     def _activations_per_sample(self) -> int:

@@ -103,6 +103,8 @@ class Training:
         precision: "bfloat16" rounds the operands of matrix products to that type, which some CPUs multiply faster.
             Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
             "auto" trains in bfloat16 if all workers measure a gain, and scores in bfloat16 on processors with AMX.
+        int8: Whether large frozen dense matrices, such as the base weights under LoRA, multiply in int8 during the fit.
+            The trained model keeps its float weights. By default, only a pretrained model that is the network does so.
         effort: How many networks the "tabular" model trains on a small table. "fast" trains one and "default" five.
             "best" trains 32 varied networks as independent tasks, and builds a model of 12 from the best variants.
         recipe: Whether the omitted settings follow the recipe of deep networks: scaled inputs, Muon, a decaying rate,
@@ -136,6 +138,7 @@ class Training:
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
     verify_import: bool = field(default=True, kw_only=True)
     precision: Precision = field(default="float32", kw_only=True)
+    int8: bool | None = field(default=None, kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
     recipe: bool | None = field(default=None, kw_only=True)
     _omitted: tuple[str, ...] = declare_omitted_names()

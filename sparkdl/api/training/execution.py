@@ -38,6 +38,7 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
+from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
@@ -244,6 +245,9 @@ def train_on_shards(
     check_fit_compatibility(strategy, task)
     check_loss_cannot_collapse(task.model, run.params)
     warn_of_dense_updates(strategy, task)
+    exact = task.model
+    if task.training.int8:
+        task = replace(task, model=quantize_frozen_weights(exact))
     task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
     task = add_divisor(task, shards, backend)
     first_step = run.step
@@ -259,7 +263,7 @@ def train_on_shards(
             f"The trained weights must be finite; after step {run.step}, {_count_nonfinite(run.params):,} of "
             f"{run.params.size:,} are not. Lower the learning rates, or set training.clip_norm."
         )
-    model, params = nn.unfreeze(task.model, run.params)
+    model, params = nn.unfreeze(exact, run.params)
     metrics = task.metrics.metrics
     updates = run.step - first_step
     epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None

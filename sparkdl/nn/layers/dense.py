@@ -15,7 +15,6 @@ from sparkdl.nn.gradients import Grads, add_gradient, add_product_to_gradient, g
 from sparkdl.nn.initializers import GlorotUniform, Zeros
 from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.int8 import apply_linear
-from sparkdl.ops.matmul import matmul
 from sparkdl.ops.norm import channel_sum
 
 
@@ -82,7 +81,7 @@ class Dense(Layer):
             add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         if not ctx.dx:
             return dy
-        return matmul(dy, p["W"].T).reshape(cache.shape)
+        return apply_linear(dy, p["W"].T).reshape(cache.shape)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         outputs = math.prod(self.out_shape(in_shape))

@@ -46,6 +46,7 @@ class TextEncoder(PackedTransformer):
     """
 
     pre_norm = False
+    skips_padding = True
 
     vocabulary: int
     positions: int = 512

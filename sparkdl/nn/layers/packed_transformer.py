@@ -33,6 +33,7 @@ from sparkdl.ops.scratch import allocate_aligned
 
 POOLINGS = ("mean", "cls", "max", "mean_sqrt_len_tokens", "weightedmean", "lasttoken", "mean_after_cls")
 NO_POOLING = "none"
+SINGLE_TOKEN_POOLINGS = ("cls", "lasttoken")
 RELATIVE_BUCKETS = 32
 ACTIVATIONS: dict[str, Layer] = {"gelu": GELU(), "gelu_tanh": GELU(tanh=True), "relu": ReLU()}
 # An MLP's hidden activations and their gradient are new arrays, which these layers overwrite.
@@ -203,16 +204,24 @@ class PackedTransformer(Layer):
         x, lengths, chunks = cache
         dy = dy.astype(p["norm"]["gamma"].dtype, copy=False)
         dx = np.zeros(x.shape, dy.dtype) if ctx.dx else dy
+        lowest = self._find_lowest_trained_block(g, ctx.dx and x.ndim > 2)  # token IDs have no gradient
         for rows, seed, tape in chunks:
             run = _TransformerPass(self, lengths[rows], _create_chunk_context(ctx, seed, keep_cache=True))
             if tape is None:
                 run.forward(p, self._embed_tokens(p, x[rows]))
             else:
                 run.tape = list(tape)
-            drows = self._backprop_embedding(p, x[rows], run.backward(p, dy[run.locate_outputs(rows)], g), g, ctx)
-            if drows is not None:
+            dh = run.backward(p, dy[run.locate_outputs(rows)], g, lowest)
+            if dh is not None and (drows := self._backprop_embedding(p, x[rows], dh, g, ctx)) is not None:
                 dx[rows] = drows
         return dx
+
+    def _find_lowest_trained_block(self, g: Grads, needs_dx: bool) -> int | None:
+        """Return the block at which the backward pass may stop, or None if it must reach the embeddings."""
+        below = [name for name in g if not name.startswith(("block_", "head", *["norm"] * self.pre_norm))]
+        if needs_dx or needs_gradient(g, *below):
+            return None
+        return next((i for i in range(self.depth) if needs_gradient(g, f"block_{i}")), self.depth)
 
 
 def _create_chunk_context(ctx: Ctx, seed: int, keep_cache: bool) -> Ctx:
@@ -265,42 +274,66 @@ class _TransformerPass:
 
     def forward(self, p: Params, h: Array) -> Array:
         """Run the transformer blocks on the token embeddings `h` (tokens, width). Return one vector per sequence."""
-        pre_norm = self.net.pre_norm
         if self.net.relative_bias:
             self.bias = np.asarray(p["relative_bias"]).T[:, _bucket_distances(self.lengths[-1])]
-        h = self._apply_layer(self.dropout, {}, h if pre_norm else self._apply_layer(self.norm, p["norm"], h))
+        h = self._apply_layer(self.dropout, {}, self._normalize(p["norm"], h, is_before=False))
         for i in range(self.net.depth):
             block = p[f"block_{i}"]
-            for norm, sublayer in (("norm1", self._apply_attention), ("norm2", self._apply_mlp)):
-                y = sublayer(block, self._apply_layer(self.norm, block[norm], h) if pre_norm else h)
-                y = self._apply_layer(self.dropout, {}, y)
-                y += h
-                h = y if pre_norm else self._apply_layer(self.norm, block[norm], y)
-        h = self._apply_layer(self.norm, p["norm"], h) if pre_norm else h
-        return self._apply_head(p, self._pool_tokens(h))
+            kept = self._list_kept_tokens(i)
+            y = self._apply_attention(block, self._normalize(block["norm1"], h, is_before=True), kept)
+            h = self._add_residual(block["norm1"], y, h[kept])
+            y = self._apply_mlp(block, self._normalize(block["norm2"], h, is_before=True))
+            h = self._add_residual(block["norm2"], y, h)
+        return self._apply_head(p, self._pool_tokens(self._normalize(p["norm"], h, is_before=True)))
 
-    def backward(self, p: Params, dy: Array, g: Grads) -> Array:
+    def backward(self, p: Params, dy: Array, g: Grads, lowest: int | None) -> Array | None:
         """Backpropagate through the transformer, adding parameter gradients to `g` in place.
 
-        Return the gradient of the token embeddings, of shape (tokens, width).
+        Return the gradient of the token embeddings (tokens, width), or None after stopping at the block `lowest`.
         """
-        pre_norm = self.net.pre_norm
         longest = self.lengths[-1]
         if self.net.relative_bias and needs_gradient(g, "relative_bias"):
             self.dbias = np.zeros((self.net.heads, longest, longest), dy.dtype)
-        d = self._backprop_pooling(self._backprop_head(p, dy, g))
-        d = self._backprop_layer(self.norm, p["norm"], d, g["norm"]) if pre_norm else d
-        for i in reversed(range(self.net.depth)):
+        d = self._backprop_norm(p, self._backprop_pooling(self._backprop_head(p, dy, g)), g, "norm", is_before=True)
+        for i in reversed(range(lowest or 0, self.net.depth)):
             block, grads = p[f"block_{i}"], g[f"block_{i}"]
-            for norm, sublayer_grad in (("norm2", self._backprop_mlp), ("norm1", self._backprop_attention)):
-                skip = d if pre_norm else self._backprop_layer(self.norm, block[norm], d, grads[norm])
-                d = sublayer_grad(block, self._backprop_layer(self.dropout, {}, skip, {}), grads)
-                d = self._backprop_layer(self.norm, block[norm], d, grads[norm]) if pre_norm else d
-                d += skip
+            skip = self._backprop_norm(block, d, grads, "norm2", is_before=False)
+            d = self._backprop_mlp(block, self._backprop_layer(self.dropout, {}, skip, {}), grads)
+            d = self._backprop_norm(block, d, grads, "norm2", is_before=True)
+            d += skip
+            skip = self._backprop_norm(block, d, grads, "norm1", is_before=False)
+            kept = self._list_kept_tokens(i)
+            dqkv = self._backprop_attention(block, self._backprop_layer(self.dropout, {}, skip, {}), grads, kept)
+            is_last = i == lowest and not (self.net.pre_norm and needs_gradient(grads, "norm1"))
+            d = self._backprop_dense(block["qkv"], dqkv, grads["qkv"], needs_dx=not is_last)
+            if is_last:
+                break
+            d = self._backprop_norm(block, d, grads, "norm1", is_before=True)
+            d[kept] += skip
+        if lowest is not None:
+            return None
         if self.dbias is not None:
             embed_grad(g["relative_bias"], _bucket_distances(longest).ravel(), self.dbias.reshape(-1, longest**2).T)
-        d = self._backprop_layer(self.dropout, {}, d, {})
-        return d if pre_norm else self._backprop_layer(self.norm, p["norm"], d, g["norm"])
+        return self._backprop_norm(p, self._backprop_layer(self.dropout, {}, d, {}), g, "norm", is_before=False)
+
+    def _list_kept_tokens(self, block: int) -> Array | slice:
+        """Return the tokens whose outputs a block must compute. The last block computes only those that are pooled."""
+        if block < self.net.depth - 1 or self.net.pooling not in SINGLE_TOKEN_POOLINGS:
+            return slice(None)
+        skipped = np.minimum(self.net.prompt_tokens, self.lengths - 1)
+        return np.asarray(self.starts + (skipped if self.net.pooling == "cls" else self.lengths - 1))
+
+    def _normalize(self, p: Params, h: Array, *, is_before: bool) -> Array:
+        """Apply LayerNorm if the architecture has it at this place: before a sublayer, or after the residual sum."""
+        return self._apply_layer(self.norm, p, h) if is_before == self.net.pre_norm else h
+
+    def _backprop_norm(self, p: Params, dy: Array, g: Grads, name: str, *, is_before: bool) -> Array:
+        return self._backprop_layer(self.norm, p[name], dy, g[name]) if is_before == self.net.pre_norm else dy
+
+    def _add_residual(self, norm: Params, y: Array, h: Array) -> Array:
+        y = self._apply_layer(self.dropout, {}, y)
+        y += h
+        return self._normalize(norm, y, is_before=False)
 
     def _save_for_backward(self, cache: Any) -> None:
         if self.ctx.keep:
@@ -326,18 +359,20 @@ class _TransformerPass:
             return np.asarray(y * p["scale"])
         return y
 
-    def _backprop_dense(self, p: Params, dy: Array, g: Grads) -> Array:
+    def _backprop_dense(self, p: Params, dy: Array, g: Grads, needs_dx: bool = True) -> Array:
         if "scale" in p:
             add_gradient(get_accumulator(g, "scale"), np.einsum("td,td->d", dy, self.tape.pop()))
             dy = dy * p["scale"]
         adapter = self.tape.pop() if self.net.lora_rank else None
-        dx = self._backprop_layer(Dense(len(p["b"]), bias=needs_gradient(g, "b")), p, dy, g)
+        dense = Dense(len(p["b"]), bias=needs_gradient(g, "b"))
+        dx = dense.backward(p, self.tape.pop(), dy, g, self.ctx._replace(dx=needs_dx))
         if adapter is not None:
             x, low = adapter
             dlow = LORA_SCALE * matmul(dy, p["lora_B"].T)
             add_product_to_gradient(get_accumulator(g, "lora_B"), low.T, dy)
             add_product_to_gradient(get_accumulator(g, "lora_A"), x.T, dlow)
-            add_matmul(dlow, p["lora_A"].T, dx)
+            if needs_dx:
+                add_matmul(dlow, p["lora_A"].T, dx)
         return dx
 
     def _apply_mlp(self, p: Params, x: Array) -> Array:
@@ -347,24 +382,28 @@ class _TransformerPass:
         d = self._backprop_layer(self.activation, {}, self._backprop_dense(p["down"], dy, g["down"]), {})
         return self._backprop_dense(p["up"], d, g["up"])
 
-    def _apply_attention(self, p: Params, x: Array) -> Array:
+    def _apply_attention(self, p: Params, x: Array, kept: Array | slice) -> Array:
         qkv, joined = self._apply_dense(p["qkv"], x), allocate_aligned(x.shape, x.dtype)
         weights = [
             attention(q, k, v, None, False, out) if self.bias is None else biased_attention(q, k, v, self.bias, out)
             for q, k, v, out in self._iter_equal_length_sequences(qkv, joined)
         ]
         self._save_for_backward((qkv, weights))
-        return self._apply_dense(p["out"], joined)
+        return self._apply_dense(p["out"], joined[kept])
 
-    def _backprop_attention(self, p: Params, dy: Array, g: Grads) -> Array:
-        djoined = self._backprop_dense(p["out"], dy, g["out"])
+    def _backprop_attention(self, p: Params, dy: Array, g: Grads, kept: Array | slice) -> Array:
+        """Return the gradient of the queries, keys and values."""
+        djoined = dkept = self._backprop_dense(p["out"], dy, g["out"])
         qkv, weights = self.tape.pop()
+        if len(dkept) < len(qkv):
+            djoined = np.zeros((len(qkv), self.net.width), dy.dtype)
+            djoined[kept] = dkept
         dqkv = allocate_aligned(qkv.shape, qkv.dtype)
         for P, (q, k, v, *grads) in zip(weights, self._iter_equal_length_sequences(qkv, djoined, dqkv), strict=True):
             attention_grad(q, k, v, P, *grads)
             if self.dbias is not None:
                 add_bias_grad(v, P, grads[0], self.dbias)
-        return self._backprop_dense(p["qkv"], dqkv, g["qkv"])
+        return dqkv
 
     def _iter_equal_length_sequences(self, *packed: Array) -> Iterator[list[Array]]:
         """Group the sequences by length, so that attention can run on each group without a padding mask.
@@ -379,7 +418,7 @@ class _TransformerPass:
             start = rows.stop
 
     def _pool_tokens(self, h: Array) -> Array:
-        if self.net.pooling == NO_POOLING:
+        if self.net.pooling in (NO_POOLING, *SINGLE_TOKEN_POOLINGS):
             return h
         skipped = np.minimum(self.net.prompt_tokens, self.lengths - 1)
         spans = [slice(*span) for span in zip(self.starts + skipped, self.starts + self.lengths, strict=True)]
@@ -405,7 +444,7 @@ class _TransformerPass:
         return np.asarray(weights / (np.sqrt(total) if mode == "mean_sqrt_len_tokens" else total))
 
     def _backprop_pooling(self, dy: Array) -> Array:
-        if self.net.pooling == NO_POOLING:
+        if self.net.pooling in (NO_POOLING, *SINGLE_TOKEN_POOLINGS):
             return dy
         choices = self.tape.pop()
         dh = np.zeros((self.lengths.sum(), self.net.width), dy.dtype)
