@@ -6,11 +6,12 @@ Saved models depend on the tokens, hashes and weights that this module computes.
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
 from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.inputs import SparseVectorBatch
 
@@ -33,12 +34,24 @@ class _TokenizerTranslationTable(dict[int, str]):
         return self[code]
 
 
-_SPACING = _TokenizerTranslationTable()
+SPACING = _TokenizerTranslationTable()
+
+
+def fold_text(text: str) -> str:
+    """Normalize the Unicode form and the case of a text."""
+    return unicodedata.normalize("NFKC", text).casefold()
 
 
 def split_words(text: str) -> list[str]:
     """Split text into lowercase words. Punctuation, emoji and Chinese, Japanese and Korean characters stand alone."""
-    return unicodedata.normalize("NFKC", text).casefold().translate(_SPACING).split()
+    return fold_text(text).translate(SPACING).split()
+
+
+@dispatch_to("sparkdl.ops.fast.ngrams")
+def join_words(texts: Sequence[str], spacing: Mapping[int, str], max_words: int) -> tuple[list[bytes], Array]:
+    """Return the first `max_words` words of each folded text in UTF-8, and a mask (N,) of the texts with more."""
+    split = [text.translate(spacing).split() for text in texts]
+    return [" ".join(words[:max_words]).encode() for words in split], np.fromiter(map(len, split), int) > max_words
 
 
 def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
@@ -49,20 +62,26 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
     """
     padded = [f" {text} " for text in texts]
     chars = np.frombuffer("".join(padded).encode("utf-32-le"), "<u4").astype(np.uint64)
-    rows = np.repeat(np.arange(len(texts)), np.fromiter(map(len, padded), np.intp))
     # A key is (row, word or character n-gram, bucket), so one sort groups the rows and reveals repeated n-grams.
-    keys = np.concatenate(
+    keys = list_keys(chars, np.fromiter(map(len, padded), np.intp), buckets)
+    keys.sort()
+    keys = keys[np.diff(keys, prepend=-1) != 0]
+    counts = np.bincount(keys >> 32, minlength=2 * len(texts))
+    weights = np.tile([WORD_NORM, 1.0], len(texts)) / np.sqrt(np.maximum(counts, 1))
+    return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
+
+
+@dispatch_to("sparkdl.ops.fast.ngrams")
+def list_keys(chars: Array, lengths: Array, buckets: int) -> Array:
+    """Return the n-grams' keys, unordered and possibly repeated, for the code points of concatenated, padded texts."""
+    rows = np.repeat(np.arange(len(lengths)), lengths)
+    return np.concatenate(
         [
             (2 * rows[starts] + family) << 32 | (mix64(hashes) % np.uint64(buckets)).view(np.int64)
             for family, ngrams in enumerate((_hash_words_and_bigrams(chars, rows), _hash_character_ngrams(chars)))
             for starts, hashes in ngrams
         ]
     )
-    keys.sort()
-    keys = keys[np.diff(keys, prepend=-1) != 0]
-    counts = np.bincount(keys >> 32, minlength=2 * len(texts))
-    weights = np.tile([WORD_NORM, 1.0], len(texts)) / np.sqrt(np.maximum(counts, 1))
-    return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
 
 
 def _hash_words_and_bigrams(chars: Array, row_of_char: Array) -> Iterator[tuple[Array, Array]]:

@@ -19,7 +19,7 @@ from sparkdl.data.io.normalize import to_numpy_vector, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
-from sparkdl.data.text.ngrams import hash_ngrams, split_words
+from sparkdl.data.text.ngrams import SPACING, fold_text, hash_ngrams, join_words
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.payloads import keeps_file, pack_original, unpack_image
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 MAX_WORDS = 1000  # default max_length for n-grams
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
-CHUNK_BYTES = 1 << 16  # text that is hashed at once; the temporary arrays are about 100 times larger
+CHUNK_BYTES = 1 << 16  # text that is split or hashed at once; the temporary arrays are about 100 times larger
 
 
 @dataclass(frozen=True)
@@ -301,12 +301,8 @@ class NgramFeatureEncoder(Feature):
         return Input(self.column.name, (1,), kind.hash, dim=kind.dim, sparse=True)
 
     def encode(self, stored: Array) -> Array:
-        chunk_of_row = np.cumsum(list(map(len, stored))) // CHUNK_BYTES
-        chunks = np.split(stored, np.flatnonzero(np.diff(chunk_of_row)) + 1)
-        cells = [
-            hash_ngrams([text.decode() for text in chunk], self.input_spec.size).serialize_vectors() for chunk in chunks
-        ]
-        return np.concatenate(cells)[:, None]
+        bags = (hash_ngrams([text.decode() for text in chunk], self.input_spec.size) for chunk in _split_texts(stored))
+        return np.concatenate([bag.serialize_vectors() for bag in bags])[:, None]
 
     def describe(self) -> str:
         return f"text, word and character n-grams hashed to {self.input_spec.size:,} indices"
@@ -381,9 +377,13 @@ def select_pretrained(kinds: Mapping[str, Kind]) -> dict[str, PretrainedKind]:
     return {name: kind for name, kind in kinds.items() if isinstance(kind, PretrainedKind) and kind.encoder}
 
 
+def _split_texts(texts: Sequence[str] | Array) -> list[Any]:
+    """Split a sequence of strings or byte strings into chunks with a total length of about `CHUNK_BYTES`."""
+    chunk_of_row = np.cumsum(list(map(len, texts))) // CHUNK_BYTES
+    return np.split(np.asarray(texts, object), np.flatnonzero(np.diff(chunk_of_row)) + 1)
+
+
 def _serialize_normalized_words(texts: Sequence[str], max_words: int) -> Payloads:
-    payloads, truncated = [], []
-    for words in map(split_words, texts):
-        payloads.append(" ".join(words[:max_words]).encode())
-        truncated.append(len(words) > max_words)
-    return Payloads(payloads, payloads, np.array(truncated))
+    chunks = [join_words(list(map(fold_text, chunk)), SPACING, max_words) for chunk in _split_texts(texts)]
+    payloads = [words for joined, _ in chunks for words in joined]
+    return Payloads(payloads, payloads, np.concatenate([truncated for _, truncated in chunks]))
