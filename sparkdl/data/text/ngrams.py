@@ -66,9 +66,10 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
     keys = list_keys(chars, np.fromiter(map(len, padded), np.intp), buckets)
     keys.sort()
     keys = keys[np.diff(keys, prepend=-1) != 0]
-    counts = np.bincount(keys >> 32, minlength=2 * len(texts))
+    starts = np.searchsorted(keys, np.arange(2 * len(texts) + 1) << 32)
+    counts = np.diff(starts)
     weights = np.tile([WORD_NORM, 1.0], len(texts)) / np.sqrt(np.maximum(counts, 1))
-    return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
+    return SparseVectorBatch(starts[::2], keys & 0xFFFFFFFF, np.repeat(weights, counts))
 
 
 @dispatch_to("sparkdl.ops.fast.ngrams")

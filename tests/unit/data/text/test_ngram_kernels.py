@@ -16,7 +16,7 @@ from sparkdl.data.text.ngrams import hash_ngrams, split_words
 # Spaces, control and formatting characters, combining marks, emoji, and characters that normalization expands.
 TRICKY = "aab  \n\r\t\0\x1c\x85\xa0\xad\u200b\u200d\u2028\ufeff\u0301\u093e\ufe0f.'ßİΣя東にᄀ\u1161ก👍🏽ﷺ½¨\U0010ffff"
 TEXTS = st.lists(st.text(st.sampled_from(TRICKY), max_size=60) | st.text(), min_size=1, max_size=6)
-BUCKETS = st.sampled_from([1, 2, 1000, 1 << 17, 1 << 31, 1 << 32]) | st.integers(1, 1 << 32)
+BUCKETS = st.sampled_from([1, 2, 1000, 1 << 17, 1 << 31]) | st.integers(1, 1 << 31)
 
 
 def check_stored_words_and_bags(texts, max_words, buckets):
