@@ -61,28 +61,28 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
     within a text counts once.
     """
     padded = [f" {text} " for text in texts]
-    chars = np.frombuffer("".join(padded).encode("utf-32-le"), "<u4").astype(np.uint64)
+    codes = np.frombuffer("".join(padded).encode("utf-32-le"), "<u4").astype(np.int64)
+    rows = np.repeat(np.arange(len(texts)), np.fromiter(map(len, padded), np.intp))
     # A key is (row, word or character n-gram, bucket), so one sort groups the rows and reveals repeated n-grams.
-    keys = list_keys(chars, np.fromiter(map(len, padded), np.intp), buckets)
-    keys.sort()
-    keys = keys[np.diff(keys, prepend=-1) != 0]
-    starts = np.searchsorted(keys, np.arange(2 * len(texts) + 1) << 32)
-    counts = np.diff(starts)
+    bases = (np.arange(2 * len(texts) + 1) * buckets).astype(np.min_scalar_type(2 * len(texts) * buckets))
+    keys = np.sort(list_keys(codes, rows, buckets).astype(bases.dtype))  # 32 bits sort twice as fast as 64
+    keys = np.delete(keys, np.flatnonzero(keys[1:] == keys[:-1]))
+    counts = np.diff(np.searchsorted(keys, bases))
+    keys -= np.repeat(bases[:-1], counts)
     weights = np.tile([WORD_NORM, 1.0], len(texts)) / np.sqrt(np.maximum(counts, 1))
-    return SparseVectorBatch(starts[::2], keys & 0xFFFFFFFF, np.repeat(weights, counts))
+    return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys, np.repeat(weights, counts))
 
 
 @dispatch_to("sparkdl.ops.fast.ngrams")
-def list_keys(chars: Array, lengths: Array, buckets: int) -> Array:
-    """Return the n-grams' keys, unordered and possibly repeated, for the code points of concatenated, padded texts."""
-    rows = np.repeat(np.arange(len(lengths)), lengths)
-    return np.concatenate(
-        [
-            (2 * rows[starts] + family) << 32 | (mix64(hashes) % np.uint64(buckets)).view(np.int64)
-            for family, ngrams in enumerate((_hash_words_and_bigrams(chars, rows), _hash_character_ngrams(chars)))
-            for starts, hashes in ngrams
-        ]
-    )
+def list_keys(codes: Array, rows: Array, buckets: int) -> Array:
+    """Return the keys of all n-grams, unordered and possibly repeated, for padded texts' code points and their rows."""
+    chars = codes.view(np.uint64)
+    keys = [
+        (2 * rows[starts] + family) * buckets + (mix64(hashes) % np.uint64(buckets)).view(np.int64)
+        for family, ngrams in enumerate((_hash_words_and_bigrams(chars, rows), _hash_character_ngrams(chars)))
+        for starts, hashes in ngrams
+    ]
+    return np.concatenate(keys)
 
 
 def _hash_words_and_bigrams(chars: Array, row_of_char: Array) -> Iterator[tuple[Array, Array]]:

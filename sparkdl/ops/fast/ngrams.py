@@ -12,7 +12,6 @@ from sparkdl.compiled import Index1, inline, kernel
 
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 SPACE, NEWLINE = b" \n"
-RECENT_KEYS = 1 << 13  # slots of the cache that drops most repeated n-grams before they are sorted
 
 
 def join_words(texts: Sequence[str], spacing: Mapping[int, str], max_words: int) -> Any:
@@ -35,23 +34,18 @@ def _join_words(chars: Index1, offsets: Index1, forms: Index1, max_words: int) -
     joined = np.full(2 * len(chars) + len(counts), SPACE, np.uint32)
     size = previous = 0
     for n in range(len(counts)):
-        for char in chars[offsets[n] : offsets[n + 1]]:
+        for char in chars[offsets[n] : offsets[n + 1]].view(np.uint64):
             if forms[char] > 0:
                 starts_word = (forms[char] != 1) | (previous != 1)
                 counts[n] += starts_word
                 if counts[n] > max_words:
                     break
                 size += 1 + (starts_word & (counts[n] > 1))
-                joined[size - 1] = char
+                joined[np.uint64(size - 1)] = char
             previous = forms[char] or previous
         joined[size] = NEWLINE
         size, previous = size + 1, 0
     return joined[:size], counts
-
-
-def list_keys(chars: Array, lengths: Array, buckets: int) -> Any:
-    """Hash all kinds of n-grams in one pass over the code points."""
-    return _list_keys(chars.view(np.int64), np.append(0, lengths.cumsum()), int(buckets))
 
 
 @inline
@@ -64,37 +58,36 @@ def _mix64(z: Any) -> Any:
 @inline
 def _append_key(keys: Any, size: int, recent: Any, group: int, ngram: Any, buckets: Any) -> Any:
     """Store an n-gram's key at `keys[size]`, and return the new size, which excludes a key that is in `recent`."""
-    # A mask is many times faster than a division.
+    # A mask is many times faster than a division, and an unsigned index needs no check for wraparound.
     bucket = _mix64(ngram) % np.uint64(buckets) if buckets & buckets - 1 else _mix64(ngram) & np.uint64(buckets - 1)
-    keys[size] = key = group << 32 | np.int64(bucket)
-    is_new = recent[key % RECENT_KEYS] != key
-    recent[key % RECENT_KEYS] = key
+    keys[np.uint64(size)] = key = group * buckets + np.int64(bucket)
+    is_new = recent[key & len(recent) - 1] != key
+    recent[key & len(recent) - 1] = key
     return size + is_new
 
 
 @kernel
-def _list_keys(codes: Index1, offsets: Index1, buckets: int) -> Array:
+def list_keys(codes: Index1, rows: Index1, buckets: int) -> Array:
+    """Hash all kinds of n-grams in one pass. A small cache of recent keys keeps most repetitions out of the sort."""
     chars = codes.view(np.uint64)
     keys = np.empty(4 * len(chars), np.int64)  # three n-grams per character, and two per word with its space
-    recent = np.full(RECENT_KEYS, -1, np.int64)
-    size = 0
-    for n in range(len(offsets) - 1):
-        word = previous = np.uint64(0)
-        last_space, has_previous = offsets[n], False
-        for i in range(offsets[n] + 1, offsets[n + 1] - 1):
-            if chars[i] == SPACE:
-                last_space = i
-                continue
-            ngram = chars[i - 1] * GOLDEN + chars[i]
-            for j in range(i + 1, i + 4):
-                ngram = ngram * GOLDEN + chars[j]
-                size = _append_key(keys, size, recent, 2 * n + 1, ngram, buckets)
-                if chars[j] == SPACE:
-                    break
-            word += _mix64(np.uint64(i - last_space) * GOLDEN + chars[i])
-            if chars[i + 1] == SPACE:
-                size = _append_key(keys, size, recent, 2 * n, word, buckets)
-                if has_previous:
-                    size = _append_key(keys, size, recent, 2 * n, previous * GOLDEN + word, buckets)
-                previous, word, has_previous = word, np.uint64(0), True
+    recent = np.full(1 << 13, -1, np.int64)
+    word = previous = np.uint64(0)
+    size, last_space, previous_row = 0, 0, -1
+    for i, row in enumerate(rows):
+        if chars[i] == SPACE:
+            last_space = i
+            continue
+        ngram = chars[i - 1] * GOLDEN + chars[i]
+        for j in range(i + 1, i + 4):
+            ngram = ngram * GOLDEN + chars[j]
+            size = _append_key(keys, size, recent, 2 * row + 1, ngram, buckets)
+            if chars[j] == SPACE:
+                break
+        word += _mix64(np.uint64(i - last_space) * GOLDEN + chars[i])
+        if chars[i + 1] == SPACE:
+            size = _append_key(keys, size, recent, 2 * row, word, buckets)
+            if row == previous_row:
+                size = _append_key(keys, size, recent, 2 * row, previous * GOLDEN + word, buckets)
+            previous, previous_row, word = word, row, np.uint64(0)
     return keys[:size]

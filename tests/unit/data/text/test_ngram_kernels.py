@@ -1,6 +1,7 @@
 """The compiled splitting and hashing of n-grams give bitwise the results of Python and NumPy."""
 
 import sys
+from hashlib import sha256
 
 import numpy as np
 import pyarrow as pa
@@ -60,3 +61,12 @@ def test_characters_of_all_planes_and_texts_longer_than_a_chunk_are_treated_alik
     texts = ["a".join(map(chr, part)) for part in np.array_split(codes, 200)]
     texts += ["".join(rng.choice(list(TRICKY), 2 * pretrained.CHUNK_BYTES)), "", "x" * 2 * pretrained.CHUNK_BYTES]
     check_stored_words_and_bags(texts, 10_000, 1 << 17)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("compiled", [False, True])
+def test_bags_keep_their_released_bytes_with_keys_of_any_width(compiled):
+    texts = ["".join(TRICKY[i * i * n % len(TRICKY)] for i in range(7 * n)) for n in range(20)]
+    with use_compiled_kernels(compiled):
+        bags = [hash_ngrams(texts, buckets).serialize_vectors() for buckets in (3, 1000, 1 << 17, 10**9, 1 << 31)]
+    assert sha256(repr([bag.tolist() for bag in bags]).encode()).hexdigest()[:16] == "78e824ca97aa5720"
