@@ -21,7 +21,7 @@ def join_words(texts: Sequence[str], spacing: Mapping[int, str], max_words: int)
     for code in np.flatnonzero(forms).tolist():
         forms[code] = -1 if spacing[code].isspace() else len(spacing[code])
     joined, counts = _join_words(chars, np.cumsum([0, *map(len, texts)]), forms, int(max_words))
-    return str(joined, "utf-32-le").encode().splitlines(), counts > max_words
+    return str(joined.data, "utf-32-le").encode().splitlines(), counts > max_words
 
 
 @kernel
