@@ -64,7 +64,7 @@ def names_pretrained_model(name: str | None) -> bool:
 
 
 def describe_pretrained(
-    *, tune: Literal["full", "lora"] = "full", revision: str = "", max_length: int = 0, size: int = 0
+    *, tune: Literal["lora", "full"] | None = None, revision: str = "", max_length: int = 0, size: int = 0
 ) -> None:
     """Declare the keys under [model] of a pretrained model. They are arguments of `data.Text` and `data.Image`."""
 

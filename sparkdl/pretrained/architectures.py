@@ -68,6 +68,7 @@ class Architecture(NamedTuple):
     prefix: str
     modality: str
     build: Callable[[Config], tuple[nn.Layer, list[TensorMapping]]]
+    takes_lora: bool = True
 
 
 def _require_supported_options(config: Config, **supported: Any) -> None:
@@ -227,7 +228,7 @@ ARCHITECTURES = {  # by the model_type in config.json
     "roberta": Architecture("RobertaModel", "roberta.", "text", _build_roberta),
     "xlm-roberta": Architecture("XLMRobertaModel", "roberta.", "text", _build_roberta),
     "mpnet": Architecture("MPNetModel", "mpnet.", "text", _build_mpnet),
-    "resnet": Architecture("ResNetModel", "resnet.", "image", _build_resnet),
+    "resnet": Architecture("ResNetModel", "resnet.", "image", _build_resnet, takes_lora=False),
     "vit": Architecture("ViTModel", "vit.", "image", _build_vit),
     "dinov2": Architecture("Dinov2Model", "dinov2.", "image", _build_dinov2),
 }

@@ -15,7 +15,7 @@ from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
 from sparkdl.pretrained import _dinov2, _sentence_config, heads, timm
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
-from sparkdl.pretrained.architectures import ARCHITECTURES
+from sparkdl.pretrained.architectures import ARCHITECTURES, Architecture
 from sparkdl.pretrained.encoder import CONFIG, Encoder
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
@@ -78,10 +78,10 @@ def read_model_config(name: str, revision: str = "") -> dict[str, Any]:
         return dict(_read_config(source, None)[CONFIG])
 
 
-def read_modality(name: str, revision: str = "") -> str:
-    """Return what a model reads, "text" or "image". The Hub is asked once per process."""
+def read_architecture(name: str, revision: str = "") -> Architecture:
+    """Return the family of a model. The Hub is asked once per process."""
     read = read_model_config if os.path.isdir(name) else _read_cached_config
-    return ARCHITECTURES[read(name, revision)["model_type"]].modality
+    return ARCHITECTURES[read(name, revision)["model_type"]]
 
 
 _read_cached_config = functools.cache(read_model_config)

@@ -151,6 +151,13 @@ class Decoder(ABC):
         """
         return self
 
+    def limit_rows(self, count: int) -> int:
+        """Return how many of the rows of `for_rows` may be scored at once, at most `count`.
+
+        :meta private:
+        """
+        return count
+
     def convert_predictions(self, z: Array, y: Array) -> Array:
         """Compute the result of `TrainedModel.predict` from the network outputs z and the loss's predictions y."""
         return y

@@ -54,9 +54,9 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         scalars = [column.name for column in columns if is_number(column.type) or is_text(column.type)]
         given = given._replace(earlier_features=[*given.earlier_features, *scalars])
     if names_pretrained_model(given.network):
-        from sparkdl.pretrained.loading import read_modality
+        from sparkdl.pretrained.loading import read_architecture
 
-        given = given._replace(modality=read_modality(str(given.network)))
+        given = given._replace(modality=read_architecture(str(given.network)).modality)
     if given.task in (None, "classification", TAGGING) and given.reads_contents and len(spec.label_columns) == 1:
         tagged = find_tagged_column(sample, spec.label_name, names)
         given = given._replace(task=TAGGING, tagged=tagged) if tagged else given

@@ -167,7 +167,7 @@ def _may_hold_tags(
         return loss is not None  # otherwise strings are classes
     if spec.tags or not is_list(dtype):
         return False
-    has_lists = any(kind.list_length for kind in spec.columns.values())
+    has_lists = spec.task_name is None and any(kind.list_length for kind in spec.columns.values())
     if has_lists and is_text(dtype.value_type) and repeat_items([items for items in read_first() if items]):
         log.warning(
             "column %r repeats tags within a row, but is read as a set of tags. For one tag per token or step, set the "

@@ -360,12 +360,13 @@ class Scorer:
         unseen = Counter[str]()
         missing = Counter[str]()
         rows = 0
-        step = self.max_rows_per_chunk
+        most = self.max_rows_per_chunk
         for given in batches:
             spec = self.data.scoring_spec
             batch = match_batch(given, spec.required_columns)
             packing = self.data.match_training_column_types(resolve_column_storage(spec, batch.schema))
             check_ml_attributes(batch, self.data, spec.required_columns)
+            step = self._decoder.for_rows(batch).limit_rows(most)
             for start in range(0, max(batch.num_rows, 1), step):
                 part = batch.slice(start, step)
                 packed, valid = features_to_array(part, packing, rows)

@@ -25,6 +25,7 @@ from sparkdl.train import Metric
 from sparkdl.train.metrics import Accuracy, EntityF1
 from sparkdl.train.metrics.entities import find_entities
 
+MAX_PADDED_LENGTH = 1 << 17  # words or characters of the rows that are scored together, each as long as the longest
 SPAN = pa.struct(
     {"label": pa.string(), "start": pa.int32(), "end": pa.int32(), "text": pa.string(), "score": pa.float64()}
 )
@@ -80,6 +81,12 @@ class StepDecoder(Decoder):
 
     def for_rows(self, rows: pa.RecordBatch) -> Decoder:
         return replace(self, rows=get_decoded_column(rows, self.data.spec.features[0]))
+
+    def limit_rows(self, count: int) -> int:
+        if self.rows is None or self._text_kind is None:
+            return count
+        longest = max((len(value) for value in self.rows.to_pylist() if isinstance(value, str | list)), default=0)
+        return min(count, 1 + MAX_PADDED_LENGTH // max(longest, 1))
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
         tags = {"prediction": pa.list_(LABEL_TYPES[type(self.data.classes[0])])}

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PROBE_ROWS = 20_000  # most rows whose features the driver collects
+# If a pretrained model is the network, a short probe starts the fit as well as a long one.
+MIN_PROBE_ROWS = 500
+ROWS_PER_OUTPUT = 25
 ROUND_ROWS = 250  # of each shard between two updates of the progress
 MAX_ROUNDS = 20
 
@@ -147,47 +150,48 @@ def fit_output_layer(
     views = model.layout.view_by_name(run.params)
     if not encoders or not {f"{head}W", f"{head}b"} <= views.keys():
         return
-    if (kept := _select_pretrained_outputs(task, encoders[0])) is not None:
-        views[f"{head}W"][...], views[f"{head}b"][...] = kept
-    if kept is not None or len(model.out_shape) != 1:
+    layer = encoders[0].output_layer
+    if layer is not None and (kept := list_kept_outputs(task.info, encoders[0])):
+        views[f"{head}W"][...], views[f"{head}b"][...] = layer.W[:, kept], layer.b[kept]
         return
-    rows = len(range(0, task.info.train_rows, math.ceil(task.info.train_rows / PROBE_ROWS)))
+    if layer is not None:
+        old = format_names(list(map(str, layer.labels)))
+        label = task.info.spec.label_name
+        log.warning("the head of %s predicts %s, so a new head is trained for %r", encoders[0].name, old, label)
+    if len(model.out_shape) != 1:
+        return
+    limit = min(PROBE_ROWS, max(MIN_PROBE_ROWS, ROWS_PER_OUTPUT * model.out_shape[0]))
+    stride = math.ceil(task.info.train_rows / (limit if encoders[0].head else PROBE_ROWS))
+    rows = len(range(0, task.info.train_rows, stride))
     log.info("fitting the output layer on %s rows before fine-tuning", f"{rows:,}")
     rounds = min(MAX_ROUNDS, math.ceil(rows / (ROUND_ROWS * len(shards.handles))))
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}
     counter = RowCounter("fitting the output layer on", rows)
     with backend.share((*remove_head(model, run.params), task.info)) as broadcast, show_count(counter):
         for k in range(rounds):
-            compute = partial(_compute_output_layer_inputs, broadcast, slice(k, None, rounds))
+            compute = partial(_compute_output_layer_inputs, broadcast, stride, slice(k, None, rounds))
             batches |= (found := backend.tree_aggregate(shards, compute, operator.or_, 1))
             counter.tally.add(sum(len(x) for x, _, _ in found.values()))
     x, y, w = (np.concatenate(arrays) for arrays in zip(*map(batches.__getitem__, sorted(batches)), strict=True))
     views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
 
 
-def _select_pretrained_outputs(task: FitSpec, encoder: Encoder) -> tuple[Array, Array] | None:
-    """Return the weights and the bias of the checkpoint's own output layer, if it has all of the fit's classes."""
-    if (layer := encoder.output_layer) is None:
-        return None
-    labels = task.info.classes or task.info.spec.tags
-    if labels and {*labels} <= {*layer.labels}:
-        columns = list(map(layer.labels.index, labels))
-        return layer.W[:, columns], layer.b[columns]
-    log.warning(
-        "the head of %s predicts %s, so a new head is trained for %r",
-        encoder.name,
-        format_names(list(map(str, layer.labels))),
-        task.info.spec.label_name,
-    )
-    return None
+def list_kept_outputs(info: DataInfo, encoder: Encoder) -> list[int]:
+    """Return the outputs of the checkpoint's own head for the fit's classes, or [] unless it has them all.
+
+    Numbered classes say nothing about their meaning, so they match only if they are equally many.
+    """
+    own = () if encoder.output_layer is None else encoder.output_layer.labels
+    labels = info.classes or info.spec.tags
+    is_known = {*labels} <= {*own} and (len(labels) == len(own) or all(isinstance(each, str) for each in labels))
+    return list(map(own.index, labels)) if is_known else []
 
 
 def _compute_output_layer_inputs(
-    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], chosen: slice, shard: ShardHandle
+    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], stride: int, chosen: slice, shard: ShardHandle
 ) -> dict[tuple[int, int], tuple[Array, ...]]:
     """Compute the output layer's inputs, targets and weights for some batches of a shard's sample, by position."""
     model, params, info = broadcast.value
-    stride = math.ceil(info.train_rows / PROBE_ROWS)
     offset = info.get_shard_start_row(shard.part)
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}
     with closing(ShardReader(shard, info)) as reader:

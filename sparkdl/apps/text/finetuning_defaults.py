@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+from typing import NamedTuple
 
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
@@ -24,15 +25,29 @@ RESNET_LR = 5e-5
 NEW_LAYER_LR = 1e-3
 
 
-def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponents) -> FitComponents:
+class Rates(NamedTuple):
+    """The learning rates of LoRA adapters, of a whole transformer and of the other layers."""
+
+    lora: float = LORA_LR
+    full: float = FULL_LR
+    others: float = NEW_LAYER_LR
+    scales_lora: bool = False  # whether the rate of adapters also falls with the width
+
+
+COLUMN_RATES = Rates()
+
+
+def fill_finetuning_defaults(
+    net: Layer, info: DataInfo, components: FitComponents, own: Rates = COLUMN_RATES
+) -> FitComponents:
     """Fill in fine-tuning defaults for the optimizer, schedule and epochs if the network has a pretrained encoder."""
     encoders = find_encoders(net, info.shape)
     if not encoders:
         return components
-    lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
+    lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer, own) for prefix, child in encoders.items()}
     base = min(lrs.values())
     training = apply_defaults(components.training, epochs=EPOCHS)
-    rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
+    rates = {pattern: lr / base for pattern, lr in (lrs | {"*": own.others}).items()}
     return components._replace(
         optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
         schedule=components.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
@@ -40,8 +55,11 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponen
     )
 
 
-def _choose_finetuning_lr(encoder: Layer) -> float:
+def _choose_finetuning_lr(encoder: Layer, rates: Rates) -> float:
     body = encoder.body if isinstance(encoder, ImageEncoder) else encoder
     if not isinstance(body, PackedTransformer):
         return RESNET_LR
-    return LORA_LR if body.lora_rank else FULL_LR * min(1.0, FULL_LR_WIDTH / body.width)
+    factor = min(1.0, FULL_LR_WIDTH / body.width)
+    if not body.lora_rank:
+        return rates.full * factor
+    return rates.lora * factor if rates.scales_lora else rates.lora

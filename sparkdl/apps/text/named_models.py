@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
 from sparkdl.apps.text import finetuning_defaults
+from sparkdl.apps.text.finetune import list_kept_outputs
+from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.networks import build_named_model
+from sparkdl.compiled.byte_tiles import get_int8_register_bytes
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.text.encoders import declare_model_columns
+from sparkdl.data.text.encoders import declare_model_columns, list_pretrained_features
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_defaults
@@ -25,6 +29,8 @@ from sparkdl.train import Metric
 BATCH = 16
 MIN_UPDATES = 100
 MAX_EPOCHS = 10
+RATES = Rates(lora=1e-3, scales_lora=True)
+NEW_TAGGER_RATES = Rates(2e-3, 2.5e-4, 1e-2, scales_lora=True)  # no linear probe has fitted its output layer
 
 
 @dataclass(frozen=True)
@@ -62,8 +68,13 @@ class NamedModelRecipe(Recipe):
         training = apply_defaults(given.training, batch_size=BATCH)
         epochs = math.ceil(MIN_UPDATES * training.batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(max(epochs, finetuning_defaults.EPOCHS), MAX_EPOCHS))
+        kind = list_pretrained_features(info)[0].kind
+        if training.int8 is None and kind.tune == "lora" and training.precision == "float32":
+            training = replace(training, int8=are_kernels_enabled(training.dtype) and get_int8_register_bytes() > 0)
+        has_head = origin.is_warm_start or list_kept_outputs(info, kind.get_encoder())
+        rates = NEW_TAGGER_RATES if info.spec.has_steps and not has_head else RATES
         net = build_named_model(info, info.shape, 1)
-        return finetuning_defaults.fill_finetuning_defaults(net, info, given._replace(training=training))
+        return fill_finetuning_defaults(net, info, given._replace(training=training), rates)
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return partial(build_named_model, info)

@@ -32,7 +32,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     Raises:
         ConfigError: If the model cannot be found, or the features or the options do not suit it.
     """
-    from sparkdl.pretrained.loading import read_modality
+    from sparkdl.pretrained.loading import read_architecture
 
     stored = spec.columns.get(spec.features[0])
     given = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
@@ -45,7 +45,9 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
             'Remove data.columns, or use the network "tabular" with the model as the encoder of a column.'
         )
     else:
-        kind = Image if read_modality(name, given.get("revision", "")) == "image" else Text
+        architecture = read_architecture(name, given.get("revision", ""))
+        kind = Image if architecture.modality == "image" else Text
+        given.setdefault("tune", "lora" if architecture.takes_lora else "full")
     inputs = "one column of images" if kind is Image else "one column of texts or words, or two for pairs of texts"
     unsuited = given.keys() - vars(kind(name)).keys()
     if unsuited or len(spec.features) > (1 if kind is Image or spec.has_steps else 2):
@@ -54,7 +56,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
             f"{name!r} reads {inputs}; got {problem}. Remove what does not apply. To combine columns of several kinds, "
             'use the network "tabular" with the model as the encoder of a column.'
         )
-    declared = (TaggedText if spec.has_steps and kind is Text else kind)(**{"tune": "full"} | given)
+    declared = (TaggedText if spec.has_steps and kind is Text else kind)(**given)
     return replace(spec, columns=dict.fromkeys(spec.features, declared))
 
 

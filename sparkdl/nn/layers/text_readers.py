@@ -66,7 +66,7 @@ class PairEncoder(TextReader):
         return run_backward(self.body, p["body"], cache, dy, g["body"], ctx.for_sublayer("body", False))
 
     def _join(self, first: Array, second: Array) -> Array:
-        if len(second) < 2:
+        if len(second) <= 2:  # as transformers does for a blank text
             return first
         start, separator = second[0], second[-1]
         first = first[1:-1]

@@ -64,7 +64,7 @@ def name_task(kind):
 @pytest.mark.parametrize("kind", [*TEXT_KINDS, *IMAGE_KINDS])
 def test_a_finished_classifier_gives_the_probabilities_of_the_pipeline(kind, tmp_path):
     write_classifier(kind, "Image" if kind in IMAGE_KINDS else "Sequence", TOPICS, tmp_path / "in")
-    values = make_images() if kind in IMAGE_KINDS else [*TEXTS, "NA", "my card " * 30]
+    values = make_images() if kind in IMAGE_KINDS else [*TEXTS, "NA", "", "my card " * 30]
     model = sparkdl.from_pretrained(tmp_path / "in", "x", max_length=32 * (kind in TEXT_KINDS))
     model.save(tmp_path / "model")
     loaded = sparkdl.load(tmp_path / "model")
@@ -78,7 +78,7 @@ def test_a_finished_classifier_gives_the_probabilities_of_the_pipeline(kind, tmp
 @pytest.mark.parametrize("kind", TEXT_KINDS)
 def test_a_reranker_joins_and_truncates_pairs_as_the_tokenizer_does(kind, tmp_path):
     write_classifier(kind, "Sequence", ["LABEL_0"], tmp_path)
-    lengths = [(1, 2), (3, 27), (27, 3), (20, 21), (21, 20), (20, 20), (14, 16), (5, 60)]
+    lengths = [(1, 2), (3, 27), (27, 3), (20, 21), (21, 20), (20, 20), (14, 16), (5, 60), (0, 3)]
     step = "a" if kind == "roberta" else "my "
     pairs = [{"text": (step * a).strip(), "text_pair": (step * b).strip()} for a, b in lengths]
     model = sparkdl.from_pretrained(tmp_path, ["text", "text_pair"], max_length=32)
@@ -140,6 +140,12 @@ def test_a_fit_keeps_a_head_that_knows_its_classes_and_reports_any_other(tmp_pat
     assert "a new head is trained for 'y'" in caplog.text
     pretrained.load(tmp_path)
     assert "is loaded without its head" in caplog.text
+
+
+def test_numbered_classes_do_not_select_a_part_of_another_head(tmp_path, caplog):
+    write_classifier("resnet", "Image", [f"LABEL_{k}" for k in range(5)], tmp_path)
+    sparkdl.fit(make_rows("resnet", [0, 1, 2]), tmp_path, label="y", epochs=1, **QUIET)
+    assert "a new head is trained" in caplog.text
 
 
 def test_a_finished_model_trains_further_and_gains_a_class(tmp_path):

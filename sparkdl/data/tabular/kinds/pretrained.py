@@ -156,6 +156,11 @@ class Text(PretrainedKind):
             return replace(feature, tokenizer_version=self.get_tokenizer().version)
         return feature
 
+    def unpack_payload(self, payload: bytes) -> Array:
+        if self.head and self.is_loaded and not payload:  # transformers reads the special tokens of a blank text
+            return self.get_tokenizer().split_words("").ids
+        return super().unpack_payload(payload)
+
     def get_tokenizer(self) -> Tokenizer:
         return cast("Tokenizer", self.get_encoder().processor)
 
