@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -191,6 +191,10 @@ def _masks(rng, n):
     return rng.integers(-1, 4, (n, 2, 3))
 
 
+def _tags(rng: np.random.Generator, rows: int) -> nn.Array:
+    return rng.integers(-1, 4, (rows, 3))
+
+
 def _labels_or_ignored(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.integers(-1, 4, rows)
 
@@ -242,6 +246,17 @@ def _indices(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
 def _histories(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
     lengths = (shape[1] - 2 * np.arange(shape[0])) % (shape[1] + 1)
     return rng.integers(1, 10, shape) * (np.arange(shape[1]) < lengths[:, None])
+
+
+def _tokens(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    return rng.integers(1, 5, shape)
+
+
+def _pairs(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    """Generate two padded texts of at least two tokens per row."""
+    texts = (shape[0], 2, shape[1] // 2)
+    lengths = rng.integers(2, texts[2] + 1, (*texts[:2], 1))
+    return (rng.integers(1, 5, texts) * (np.arange(texts[2]) < lengths)).reshape(shape)
 
 
 def _parts(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
@@ -338,6 +353,8 @@ _SCORES = nn.Graph(
 _BOTTLENECK = nn.Sequential([nn.Conv2D(3, 1), nn.Tanh(), nn.Conv2D(4, 3)])
 
 _ENCODER = {"width": 4, "depth": 1, "heads": 2, "hidden": 5, "eps": 1e-3}
+_TOKEN_ENCODER = nn.TextEncoder(vocabulary=4, positions=6, pooling="none", **_ENCODER)
+_SEGMENT_ENCODER = replace(_TOKEN_ENCODER, pooling="cls", token_types=2, segments=True)
 _OPERATORS = nn.OperatorGraph(
     [Argument("x", (3,))],
     [Argument("y", (3,))],
@@ -534,6 +551,11 @@ LAYERS = [
         _indices,
         discrete=True,
     ),
+    LayerCase("text_encoder-tokens", _TOKEN_ENCODER, (4,), _indices, discrete=True),
+    LayerCase("text_encoder-after-cls", replace(_TOKEN_ENCODER, pooling="mean_after_cls"), (4,), _indices, True),
+    LayerCase("pair_encoder", nn.PairEncoder(_SEGMENT_ENCODER, 6), (10,), _pairs, discrete=True),
+    LayerCase("pair_encoder-separators", nn.PairEncoder(_TOKEN_ENCODER, 6, 2), (10,), _pairs, discrete=True),
+    LayerCase("word_encoder", nn.WordEncoder(_TOKEN_ENCODER, 6), (1,), _tokens, discrete=True),
     LayerCase(
         "vision_transformer-scaled",
         nn.VisionTransformer(patch=2, layer_scale=True, relative_bias=True, head=nn.Dense(3), **_ENCODER),
@@ -754,6 +776,7 @@ NETWORKS = [
 ]
 
 _CLASS_WEIGHTS = (0.5, 2.0, 1.0, 3.0)
+_TAGS = ("O", "B-A", "I-A", "B-B")
 _SQUARED_ERROR = nn.OperatorGraph(
     [Argument("z", ()), Argument("y", ())],
     [Argument("loss", ()), Argument("weight", ())],
@@ -770,6 +793,8 @@ LOSSES = [
     LossCase("graph", nn.GraphLoss(_SQUARED_ERROR, (1,)), (1,), _values(1)),
     LossCase("per_pixel", nn.PerPixel(), (2, 3, 4), _masks),
     LossCase("per_pixel-first", nn.PerPixel(nn.Focal(), channels_first=True), (4, 2, 3), _masks),
+    LossCase("per_step", nn.PerStep(), (3, 4), _tags),
+    LossCase("per_step-focal", nn.PerStep(nn.Focal(0.5, _CLASS_WEIGHTS), tags=_TAGS), (5, 4), _tags),
     LossCase("focal", nn.Focal(), (4,), _labels),
     LossCase("focal-weights", nn.Focal(0.5, _CLASS_WEIGHTS), (4,), _labels),
     LossCase("binary_cross_entropy", nn.BinaryCrossEntropy(), (1,), _binary()),
@@ -985,6 +1010,8 @@ METRICS = [
     MetricCase("recall-micro-ignore", metrics.Recall("micro"), nn.SoftmaxCrossEntropy(-1), (4,), _labels_or_ignored),
     MetricCase("recall-binary", metrics.Recall("binary"), _LOGIT, (1,), _binary()),
     MetricCase("mean_iou", metrics.MeanIoU(), _SOFTMAX, (4,), _labels),
+    MetricCase("entity_f1", metrics.EntityF1(), nn.PerStep(tags=_TAGS), (3, 4), _tags),
+    MetricCase("accuracy-steps", metrics.Accuracy(), nn.PerStep(), (3, 4), _tags),
     MetricCase("mean_iou-masks", metrics.MeanIoU(), nn.PerPixel(), (2, 3, 4), _masks),
     MetricCase("f1", metrics.F1(), _SOFTMAX, (4,), _labels),
     MetricCase("f1-micro", metrics.F1("micro"), _SOFTMAX, (4,), _labels),

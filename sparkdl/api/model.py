@@ -46,7 +46,8 @@ from sparkdl.tasks.registry import attach_task, find_named_task, get_task, requi
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 
-# Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
+# Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.from sparkdl.lazy import LazyRegistry
+
 if TYPE_CHECKING:
     from pyspark import RDD
     from pyspark.sql import Column, DataFrame
@@ -60,6 +61,8 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
+
+EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_models:save_pretrained"})
 
 REPR_METRICS = ("entity_f1", "accuracy", "auc")  # beside the task's primary metric
 
@@ -566,9 +569,7 @@ class TrainedModel:
         Raises:
             ConfigError: If the network is not a pretrained model, or the path exists and may not be replaced.
         """
-        from sparkdl.apps.text.hub_models import save_pretrained
-
-        save_pretrained(self, path, overwrite)
+        EXPORTERS["transformers"](self._scorer, path, overwrite)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.

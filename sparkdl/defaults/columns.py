@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import NamedTuple
 
 from sparkdl.data import DataInfo, DataSpec
@@ -104,6 +105,11 @@ def may_read_contents(given: DataSpec) -> bool:
 def may_follow_module(given: DataSpec) -> bool:
     """Return whether a PyTorch module's label names and own loss take precedence in the version of the user's spec."""
     return ENCODINGS.select_requested(given).follows_modules
+
+
+def ignore_module(given: DataSpec) -> DataSpec:
+    """Return the spec with the last version in which `may_follow_module` is false."""
+    return replace(given, defaults_version=8)
 
 
 def fill_identifier_defaults(spec: DataSpec) -> DataSpec:

@@ -158,6 +158,8 @@ class LoadedModel:
             frames = [frame.set_axis(indices).astype(object) for indices, frame in parts]
             found = pd.concat(frames) if frames else predict_named_outputs(self._scorer, []).to_pandas()
             return found.reindex(range(len(rows)))
+        if not parts and self.model.data.spec.has_steps:
+            return np.full(len(rows), None)
         scored = concatenate_padded([values for _, values in parts] or [self._scorer.predict([])], np.nan)
         values = np.full((len(rows), *scored.shape[1:]), np.nan, scored.dtype)
         values[[i for indices, _ in parts for i in indices]] = scored
@@ -166,7 +168,10 @@ class LoadedModel:
     def _score_batch(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
         rows = unify_types(rows, self.columns)
         if not (self.image_columns or params.get("named")):
-            return self._adapter.predict(rows, params)  # a single dict has the lowest latency
+            y = self._adapter.predict(rows, params)  # a single dict has the lowest latency
+            if self.model.data.spec.has_steps and params.get("probability"):  # without the padding of shorter rows
+                return np.fromiter((row[~np.isnan(row[:, 0])].tolist() or None for row in y), object, len(y))
+            return y
         return self._score_frame(rows, params)
 
     def _score_frame(self, rows: list[Row], params: Mapping[str, Any]) -> Any:

@@ -45,7 +45,12 @@ class Subject:
     def draw_batch(self, rows: int) -> tuple[Array, Array]:
         """Draw a new x and dy."""
         x = self.case.make_x(self.rng, (rows, *self.case.in_shape)).astype(np.float64)
-        return x, self.rng.standard_normal((rows, *self.layer.out_shape(self.case.in_shape)))
+        return x, self.rng.standard_normal((rows, *self.infer_out_shape(x)))
+
+    def infer_out_shape(self, x: Array) -> tuple[int, ...]:
+        """Return the declared shape of a row's output. An axis that varies is as long as the longest row."""
+        shape = tuple(self.layer.out_shape(self.case.in_shape))
+        return (self.layer.measure_outputs(x).max(initial=1), *shape[1:]) if self.layer.has_varying_outputs else shape
 
     def batch(self) -> tuple[Array, Array]:
         """Copy the x and dy of the expected results."""
@@ -134,9 +139,9 @@ def outputs_are_bitwise_equal_without_cache(s: Subject, train: bool) -> None:
     assert y.tobytes() == s.expected[train].y.tobytes()
 
 
-def assert_finite_with_declared_shapes(s: Subject, result: Result, rows: int) -> None:
-    assert result.y.shape == (rows, *s.layer.out_shape(s.case.in_shape))
-    assert result.dx.shape == (rows, *s.case.in_shape)
+def assert_finite_with_declared_shapes(s: Subject, result: Result, x: Array) -> None:
+    assert result.y.shape == (len(x), *s.infer_out_shape(x))
+    assert result.dx.shape == (len(x), *s.case.in_shape)
     assert np.isfinite(result.y).all()
     assert np.isfinite(result.dx).all()
 
@@ -144,16 +149,18 @@ def assert_finite_with_declared_shapes(s: Subject, result: Result, rows: int) ->
 @check
 @each_mode
 def output_and_gradient_shapes_match_declaration(s: Subject, train: bool) -> None:
-    assert_finite_with_declared_shapes(s, s.expected[train], ROWS)
-    assert_finite_with_declared_shapes(s, s.run(*s.draw_batch(1), train), 1)
+    assert_finite_with_declared_shapes(s, s.expected[train], s.batch()[0])
+    x, dy = s.draw_batch(1)
+    assert_finite_with_declared_shapes(s, s.run(x, dy, train), x)
 
 
 @check
 @each_mode
 def empty_batch_adds_no_gradient(s: Subject, train: bool) -> None:
     before = s.rng.standard_normal(s.layout.size)
-    result = s.run(*s.draw_batch(0), train, before.copy())
-    assert_finite_with_declared_shapes(s, result, 0)
+    x, dy = s.draw_batch(0)
+    result = s.run(x, dy, train, before.copy())
+    assert_finite_with_declared_shapes(s, result, x)
     assert np.array_equal(result.g, before)
 
 

@@ -30,7 +30,8 @@ ROWS = 520  # enough for the default model to be bagged
 BRIEFLY = {"epochs": 2}
 # These tasks share their default recipe with classification, regression or anomaly, which are trained in full.
 SHORTENED = {name: {"bags": 2} for name in ("multilabel", "quantile", "rating", "alerting")} | {"autoencoder": {}}
-WITHOUT_ONNX = ("text_pairs", "forecasting", "recommendation")
+WITHOUT_ONNX = ("tagging", "text_pairs", "forecasting", "recommendation")
+OUTPUT_LABELS = ("rating", "segmentation", "tagging")
 
 
 @pytest.fixture(scope="module", params=list(CASES))
@@ -82,7 +83,7 @@ def test_a_quantized_model_is_saved_and_predicts_nearly_alike(name, model, rows,
     loaded = sparkdl.load(tmp_path / "int8")
     expected = compute_numbers(model, rows)
     np.testing.assert_allclose(compute_numbers(loaded, rows), expected, atol=0.05 * np.abs(expected).max())
-    has_small_matrices = name in ("text_pairs", "recommendation", "reconstruction", "segmentation")
+    has_small_matrices = name in ("text_pairs", "recommendation", "reconstruction", "segmentation", "tagging")
     assert bool(loaded.model.constants) != has_small_matrices
 
 
@@ -111,13 +112,14 @@ def test_mlflow_serves_named_outputs(name, case, model, rows, tmp_path, monkeypa
         "multilabel": ["prediction", "probability_big", "probability_up"],
         "quantile": ["prediction_0.1", "prediction_0.5", "prediction_0.9"],
         "anomaly": ["prediction", "is_anomaly"],
+        "tagging": ["prediction", "spans"],
         "autoencoder": ["x", "z", "side"],
         "forecasting": ["key", "t", "prediction"],
         "recommendation": ["key", "recommendations"],
     }
     names["alerting"] = names["classification"]
     assert list(reply[0]) == names.get(name, ["prediction"])
-    if name in ("rating", "segmentation"):  # their decoders output labels
+    if name in OUTPUT_LABELS:
         assert [row["prediction"] for row in reply] == model.predict_labels(rows).tolist()
     else:
         np.testing.assert_allclose(list_numbers(reply), compute_numbers(model, rows), rtol=1e-4, atol=1e-6)
@@ -157,7 +159,7 @@ def test_the_commands_evaluate_and_predict(model, rows, tmp_path):
 
 def assert_has_predictions(scored, model, rows):
     column = "probability" if "probability" in scored.column_names else model._task.result_column
-    if model._task.name in ("rating", "segmentation"):
+    if model._task.name in OUTPUT_LABELS:
         assert sorted(scored[column].to_pylist()) == sorted(model.predict_labels(rows).tolist())
     else:
         actual = sorted(list_numbers(scored[column].to_pylist()))
@@ -166,7 +168,8 @@ def assert_has_predictions(scored, model, rows):
 
 # Other tests retrain the tasks with a label.
 @pytest.mark.parametrize(
-    "task", ["own_network", "segmentation", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"]
+    "task",
+    ["own_network", "segmentation", "tagging", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"],
 )
 def test_a_registry_is_retrained_and_scores_a_partition(task, spark, tmp_path):
     case = CASES[task]

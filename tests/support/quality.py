@@ -204,6 +204,19 @@ def match_pairs(seed):
     return Outcome(float(np.mean(wrong.reshape(-1, 1) >= model.predict(test).reshape(1, -1))), model, test)
 
 
+def tag_words(seed):
+    """A letter is an entity if it is among the first three. A tenth of the training tags are random."""
+    rng = np.random.default_rng(DATA_SEED)
+    letters = rng.integers(0, 8, (600, 6))
+    classes = np.where(letters < 3, 1 + letters % 2, 0)
+    noisy = np.where(rng.random(classes.shape) < 0.1, rng.integers(0, 3, classes.shape), classes)
+    tags = np.array(["O", "B-A", "B-B"])
+    rows = pd.DataFrame({"words": np.array(list("abcdefgh"))[letters].tolist(), "y": tags[noisy].tolist()})
+    model = fit(rows[:400], sparkdl.DataSpec(["words"], "y"), seed, str(ENCODER))
+    expected = tags[classes[400:], None] == np.array(model.classes)
+    return Outcome(compute_mse(model.predict(rows[400:]), expected), model, rows[400:])
+
+
 def make_related_rows():
     """Return four columns that follow from two hidden values."""
     rng = np.random.default_rng(DATA_SEED)
@@ -266,7 +279,7 @@ NEWER_PROGRAMS = {
     "recommendation": recommend,
 }
 # No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {}
+UNRELEASED_PROGRAMS = {"tagging": (tag_words, 0.1)}
 FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | dict.fromkeys(("segmentation", "short_cnn"), (0, 6))
 PROGRAMS = {
     "classification": classify,

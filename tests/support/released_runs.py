@@ -63,6 +63,8 @@ if releases.VERSION >= (0, 6):
     TASKS["segmentation"] = Case(
         {"name": "unet", "filters": [2, 2]}, describe_table("segmentation", "mask", features=("pixels",))
     )
+if releases.VERSION >= (0, 7):
+    TASKS["tagging"] = Case({"name": "bert", "tune": "lora"}, describe_table("tagging", "y", features=("words",)))
 REGRESSION = TASKS["regression"]
 FITS = TASKS | {
     "bagged": REGRESSION._replace(net=TABULAR | {"bags": 2}, blocks=12),  # enough rows for the defaults of bagging
@@ -85,7 +87,14 @@ def make_masks(seed):
     return pa.table({"pixels": pixels.tolist(), "mask": masks.tolist()})
 
 
+def make_tagged_words(seed):
+    words = np.random.default_rng(seed).choice(["my", "the", "card", "fee"], (48, 3))
+    return pa.table({"words": words.tolist(), "y": np.where(words == "card", "B-THING", "O").tolist()})
+
+
 def make_rows(case):
+    if case is TASKS.get("tagging"):
+        return make_tagged_words(0)
     if case is TASKS.get("segmentation"):
         return make_masks(0)
     if isinstance(case.spec, sparkdl.DataSpec):
@@ -138,6 +147,8 @@ def score(name, model):
         return model.predict(make_command_rows(100)[:6]).tolist()
     if name == "segmentation":
         return model.predict(make_masks(1)[:1]).ravel().tolist()
+    if name == "tagging":
+        return model.predict(make_tagged_words(1)[:2]).ravel().tolist()
     kinds = {"forecasting": "forecaster", "recommendation": "recommender"}
     return releases.score_later_model(kinds.get(name, name), model)
 

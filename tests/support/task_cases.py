@@ -20,6 +20,7 @@ from tests.support.pretrained import GOLDEN
 DAYS = 4  # values of the partition column "day"
 FEATURES = ["x", "z", "side"]
 TOPICS = (("my", "card"), ("the", "fee"), ("good", "how"), ("bad", "wrong"))
+TAGS = {"card": "B-THING", "fee": "I-THING", "good": "B-MOOD"}
 
 
 @register_task
@@ -53,6 +54,13 @@ def make_pairs(count: int, seed: int) -> pa.Table:
 def make_masks(count: int, seed: int) -> pa.Table:
     pixels, masks = draw_squares(count, seed, size=(6, 8))
     return pa.table({"x": (pixels / 255).tolist(), "y": masks.tolist(), "day": np.arange(count) % DAYS})
+
+
+def make_tagged_words(count: int, seed: int) -> pa.Table:
+    rng = np.random.default_rng(seed)
+    words = [rng.choice(["my", "the", "is", *TAGS], rng.integers(2, 7)).tolist() for _ in range(count)]
+    tags = [[TAGS.get(word, "O") for word in row] for row in words]
+    return pa.table({"words": words, "y": tags, "day": np.arange(count) % DAYS})
 
 
 def make_histories(column: str, count: int, seed: int) -> pa.Table:
@@ -112,6 +120,9 @@ CASES = {
         {"features": ["x"], "label": "y", "task": "segmentation"},
         model={"name": "unet", "filters": [8, 32]},
     ),
+    "tagging": Case(
+        make_tagged_words, {"features": ["words"], "label": "y", "task": "tagging"}, model={"name": ENCODER["encoder"]}
+    ),
     "text_pairs": Case(
         make_pairs,
         {"features": ["question", "answer"], "task": "text_pairs", "columns": {"question": ENCODER}},
@@ -147,4 +158,7 @@ def compute_numbers(model: sparkdl.TrainedModel, rows: pa.Table) -> list[float]:
     task = model._task
     if task.reads_histories:
         return list_numbers(getattr(model, task.method)(rows)[task.result_column].to_pylist())
+    if model.data.spec.has_steps:  # shorter rows are padded with NaN
+        predicted = zip(model.predict(rows), rows[model.data.spec.features[0]].to_pylist(), strict=True)
+        return list_numbers([each[: len(words)] for each, words in predicted])
     return list_numbers(model.predict(rows))

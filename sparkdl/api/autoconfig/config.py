@@ -14,7 +14,8 @@ from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.credentials import redact
 from sparkdl.data.spec import SEGMENTATION
-from sparkdl.tasks.registry import NETWORK_TASKS
+from sparkdl.nn import Loss
+from sparkdl.tasks.registry import MULTILABEL, NETWORK_TASKS, REGRESSION
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,13 @@ class InferredConfig:
         if self.regression:
             return "mse"
         return "binary_cross_entropy" if self.multilabel else None
+
+    @property
+    def fallback_loss(self) -> Loss | None:
+        """The loss of the inferred task, as the object that yields to a PyTorch module's own loss."""
+        if self.loss is None or self.task:
+            return None
+        return (REGRESSION if self.regression else MULTILABEL).default_loss
 
     @property
     def spec_arguments(self) -> dict[str, Any]:

@@ -42,9 +42,7 @@ from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (
-    MULTILABEL,
     NETWORK_TASKS,
-    REGRESSION,
     TASKS,
     choose_task,
     find_implied_task,
@@ -261,8 +259,8 @@ def _infer_call(
     columns = {"columns": {**chosen.get("columns", {}), **(arguments.get("columns") or {})}}
     spec = resolve_spec(chosen | arguments | columns | {"features": chosen["features"]})
     default_loss: Any = None if spec.task_name else inferred.loss
-    if default_loss and network == OWN_NETWORK and not inferred.task:
-        default_loss = (REGRESSION if inferred.regression else MULTILABEL).default_loss  # see `is_fallback_loss`
+    if default_loss and network == OWN_NETWORK:
+        default_loss = inferred.fallback_loss or default_loss
     call = Call(opened.data, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
     call = call._replace(
         hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,

@@ -108,7 +108,8 @@ def _import_with_loss(
         else:
             if imported.own_loss is None:
                 return imported, loss
-            if not computes_same_loss(own, loss):  # else the built-in one is better, because it has metrics
+            ignores_weights = spec.weight is not None and getattr(own, "is_batch_mean", False)
+            if not ignores_weights and not computes_same_loss(own, loss):  # an equal built-in loss has metrics
                 return imported, own
     if names and loss is None:
         imported = _import_with_labels(module, spec, inputs, names, _describe_labels(labels, inputs))

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Label
+from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.autoconfig.targets import choose_position_network, resolve_mask_target
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -23,9 +24,12 @@ from sparkdl.api.training.settings import FitSettings, resolve_component, resolv
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.settings import get_revision
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
+from sparkdl.nn import Layer
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
@@ -115,7 +119,12 @@ def resolve_arguments(
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
-    data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
+    plan = to_checkpoint_plan(checkpoints)
+    if _resumes_released_module(settings.net, plan):
+        earlier, settings, classes, module = importer(data, ignore_module(data_spec), settings, classes)
+        data_spec = earlier.with_version_of(data_spec)
+    else:
+        data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
@@ -129,7 +138,7 @@ def resolve_arguments(
         settings=settings,
         strategy=chosen,
         classes=classes,
-        checkpoints=to_checkpoint_plan(checkpoints),
+        checkpoints=plan,
         weights=weights,
         freeze=patterns,
         workers=workers,
@@ -138,6 +147,12 @@ def resolve_arguments(
         module=module,
         decisions=decisions,
     )
+
+
+def _resumes_released_module(net: Any, plan: CheckpointPlan | None) -> bool:
+    """Return whether the network may be a module whose run began before its label names and own loss counted."""
+    may_be_module = name_network(net) is None and not isinstance(net, Layer)
+    return may_be_module and get_revision(read_resumed_settings(plan)) < 3
 
 
 def list_given_values(spec: DataSpec, settings: FitSettings, strategy: Strategy, workers: int) -> dict[str, Any]:

@@ -17,9 +17,10 @@ from sparkdl.data.spec import TAGGING as NAME
 from sparkdl.data.step_labels import measure_lists
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss, PerStep
+from sparkdl.nn import Layer, Loss, Model, PerStep
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
+from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train import Metric
 from sparkdl.train.metrics import Accuracy, EntityF1
@@ -34,6 +35,7 @@ class Tagging(PositionClasses):
     """Predicts class probabilities (T, K) from a list of T words or steps. The label is a list of T classes."""
 
     name = NAME
+    excluded_operations = ("ensembles", "distillation")
 
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.features) != 1:
@@ -53,6 +55,14 @@ class Tagging(PositionClasses):
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return StepDecoder(shape, data=data)
+
+    def build_extractor(self, net: Network, data: DataInfo) -> tuple[Model, Array, DataInfo]:
+        if net.model.net.has_varying_outputs:
+            raise ConfigError(
+                "embed gives one vector per row, but a tagger has one per word. To embed whole texts, call "
+                "model.get_encoder().encode(texts)."
+            )
+        return super().build_extractor(net, data)
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)

@@ -11,6 +11,7 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.api.inference.embeddings import get_encoder
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
@@ -111,7 +112,7 @@ def _describe_data(spec: DataSpec, output: OutputLayer) -> tuple[nn.Loss, DataIn
     return loss, DataInfo(spec, encoder.shape, target_shape, (), (), encoder, labels)
 
 
-def save_pretrained(model: TrainedModel, path: str | os.PathLike[str], overwrite: bool) -> None:
+def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool) -> None:
     """Write a model with its head for transformers. See `TrainedModel.save_pretrained`."""
     encoders = model.data.encoders
     column = model.data.spec.features[0]
@@ -126,16 +127,16 @@ def save_pretrained(model: TrainedModel, path: str | os.PathLike[str], overwrite
             "model.to_torch().save_pretrained(path)."
         )
     output = _describe_output(model, np.asarray(weights[f"{last}W"]), weights[f"{last}b"])
-    get_encoder(model._scorer, column).export_with_head(path, output, overwrite)
+    get_encoder(model, column).export_with_head(path, output, overwrite)
 
 
-def _describe_output(model: TrainedModel, W: Array, b: Array) -> OutputLayer:
+def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:
     """Return the output layer with its labels. That of a regression also undoes the scaling of the targets."""
     loss = model.model.loss
     if model.classes:
         return OutputLayer(W, b, model.classes, None if model.data.spec.has_steps else SINGLE_LABEL)
     labels = model.targets or (model.data.spec.label_columns if len(b) == 1 else tuple(range(len(b))))
-    if model._scorer.predicts_probabilities:
+    if model.predicts_probabilities:
         return OutputLayer(W, b, labels, MULTI_LABEL)
     below, shift, above = loss.to_predictions(np.outer([-1.0, 0.0, 1.0], np.ones(len(b)))).reshape(3, -1)
     scale = above - shift

@@ -14,6 +14,7 @@ subfolder per class, or masks beside its images, and may be divided into splits.
 from __future__ import annotations
 
 import argparse
+import copy
 import json
 import logging
 from collections.abc import Mapping, Sequence
@@ -122,7 +123,13 @@ def _declare_columns(config: Config) -> Config:
     if not names_pretrained_model(config.model.name):
         return config
     spec = declare_model_columns(config.data.spec, str(config.model.name), config.model.args)
-    return replace(config, data=replace(config.data, spec=spec))
+    return _replace_section(config, "data", replace(config.data, spec=spec))
+
+
+def _replace_section(config: Config, name: str, section: Any) -> Config:
+    changed = copy.copy(config)  # unlike `replace`, this keeps the record of which keys the user has set
+    object.__setattr__(changed, name, section)
+    return changed
 
 
 def _start_spark_if_needed(config: Config, master: str | None) -> tuple[Config, SparkSession | None]:
@@ -185,6 +192,8 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     if "task" in keys:
         defaults.pop("loss", None)  # the task selects its own
     config = _declare_columns(load(None, args.set, args.allow_code, defaults=defaults))
+    if config.model.function and "loss" in defaults and "loss" not in table:
+        config = _replace_section(config, "loss", inferred.fallback_loss or config.loss)
     spec = config.data.spec
     task = choose_task(spec, config.loss)
     goal = f"{task.family} of {spec.label!r}" if task.needs_label else task.name

@@ -47,6 +47,7 @@ CHUNK_BYTES = 32 << 20
 QUANTILES = 100  # that describe a distribution of predictions
 MAX_SLICES = 50  # the largest ones of each partition and version are kept
 MAX_AMBIGUOUS = 0.01  # fraction of the rows
+NO_TAG = 0.5  # differs from every integer class and checksum
 SUMS = "group string, sums binary"
 MEASUREMENTS = pa.schema({"json": pa.string()})
 
@@ -204,10 +205,12 @@ class _ScoredRows:
         self._is_ambiguous = columns[AMBIGUOUS,].to_numpy() if (AMBIGUOUS,) in columns else np.zeros(count, bool)
         self._is_unscored = np.zeros(count, bool)
         self._values = np.full((count, 1), np.nan)
+        self._has_steps = reference.scorer is not None and not reference.scorer.shape
         if (VALUES,) in columns:
             self._is_unscored = columns[VALUES,].is_null().to_numpy()
-            self._values = _to_matrix(columns[VALUES,].combine_chunks())
-        if self._values.shape[1] != reference.width:  # a pruned version had other classes, or a decoder changes them
+            self._values = _to_matrix(columns[VALUES,].combine_chunks(), pads=self._has_steps)
+        # A pruned version had other classes, or a decoder changes them.
+        if self._values.shape[1] != reference.width and not self._has_steps:
             self._scorer = None
         self._targets = self._read_targets(columns)
         self._rng = np.random.default_rng(zlib.crc32(self._values.tobytes()))
@@ -217,12 +220,12 @@ class _ScoredRows:
         sums = {f"column {name}": column.add_up(positions) for name, column in self._inputs.items()}
         counts = [len(positions), self._is_unscored[positions].sum(), self._is_ambiguous[positions].sum(), 0]
         positions = positions[np.isfinite(self._values[positions]).all(axis=1)]
-        if len(positions):
+        if len(positions) and not self._has_steps:
             sums["quantiles"] = _compute_quantiles(self._summarize(self._values[positions]), np.ones(len(positions)))
         if len(positions) and self._scorer is not None:
             # A single sigmoid output is stored as the probabilities of both classes.
-            width = int(np.prod(self._scorer.shape))
-            predictions = self._values[positions, -width:].reshape(-1, *self._scorer.shape)
+            shape = self._scorer.shape or self._values.shape[1:]
+            predictions = self._values[positions, -int(np.prod(shape)) :].reshape(-1, *shape)
             weights = np.ones(len(positions))
             if (targets := self._targets) is not None:
                 index = np.minimum(np.searchsorted(targets.positions, positions), len(targets.positions) - 1)
@@ -265,11 +268,15 @@ def _has_placeholders(images: pa.ChunkedArray) -> bool:
     return is_text(images.type) and pc.all(pc.equal(images, "image")).as_py() is not False
 
 
-def _to_matrix(lists: pa.ListArray) -> Array:
-    """Stack the longest lists. The rows of null and shorter lists are NaN."""
+def _to_matrix(lists: pa.ListArray, *, pads: bool) -> Array:
+    """Stack the longest lists, or with `pads` all that are not empty. The other rows are NaN."""
     lengths = pc.list_value_length(lists).fill_null(0).to_numpy()
     width = max(1, lengths.max())
     matrix = np.full((len(lists), width), np.nan)
+    if pads:
+        matrix[lengths > 0] = NO_TAG
+        matrix[np.arange(width) < lengths[:, None]] = lists.flatten().fill_null(NO_TAG).to_numpy()
+        return matrix
     values = lists.filter(lengths == width).flatten().to_numpy(zero_copy_only=False)
     matrix[lengths == width] = values.reshape(-1, width)
     return matrix

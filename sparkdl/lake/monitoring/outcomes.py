@@ -44,10 +44,10 @@ class OutcomeScorer:
     Attributes:
         metrics: The metric.
         labels: The reader of the label columns.
-        shape: Shape of one row's prediction.
+        shape: Shape of one row's prediction, or () for a list of tags, whose length varies.
         class_weights: The weights (K,) by which the loss has distorted the probabilities, if any.
         has_tags: Whether a prediction holds independent probabilities, instead of those of classes.
-        mask_values: The value of each class, if a prediction is a mask.
+        mask_values: The value of each class, if a prediction is a mask or a list of tags.
     """
 
     metrics: MetricSet

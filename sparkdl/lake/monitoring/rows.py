@@ -62,6 +62,8 @@ def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
         return rows.withColumn(VALUES, F.when(column.isNotNull(), F.array(best)))
     if isinstance(kind, ArrayType) and isinstance(kind.elementType, ArrayType):  # a mask
         return rows.withColumn(VALUES, F.flatten(column).cast("array<double>"))
+    if isinstance(kind, ArrayType) and isinstance(kind.elementType, StringType):  # tags; see `create_label_scorer`
+        return rows.withColumn(VALUES, F.transform(column, F.crc32).cast("array<double>"))
     is_stored_vector = isinstance(kind, StructType) and kind.names == ["type", "size", "indices", "values"]
     if isinstance(kind, ArrayType | UserDefinedType) or is_stored_vector:
         values = column.getField("values") if is_stored_vector else _unwrap_vector(rows, name)

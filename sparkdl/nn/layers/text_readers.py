@@ -60,10 +60,13 @@ class PairEncoder(TextReader):
         for row, first, second in zip(joined, *np.hsplit(x, 2), strict=True):
             tokens = self._join(first[first != 0], second[second != 0])
             row[: len(tokens)] = tokens
-        return run_forward(self.body, p["body"], joined, ctx.for_sublayer("body"))
+        y, cache = run_forward(self.body, p["body"], joined, ctx.for_sublayer("body"))
+        return y, (x.shape, cache)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return run_backward(self.body, p["body"], cache, dy, g["body"], ctx.for_sublayer("body", False))
+        shape, inner = cache
+        run_backward(self.body, p["body"], inner, dy, g["body"], ctx.for_sublayer("body", False))
+        return np.zeros(shape, dy.dtype)
 
     def _join(self, first: Array, second: Array) -> Array:
         if len(second) < 2:
@@ -117,7 +120,8 @@ class WordEncoder(TextReader):
         shape, sources, words, inner = cache
         dh = np.zeros(shape, dy.dtype)
         np.add.at(dh, sources, dy[words])  # a word without tokens shares the next token
-        return run_backward(self.body, p["body"], inner, dh, g["body"], ctx.for_sublayer("body", False))
+        run_backward(self.body, p["body"], inner, dh, g["body"], ctx.for_sublayer("body", False))
+        return np.zeros((len(dy), 1), dy.dtype)
 
     def _cut_windows(self, tokens: Array, wanted: Array) -> tuple[Array, Array, Array]:
         """Return the windows (W, length or less) of one text, and the window and position of each `wanted` token."""

@@ -123,6 +123,7 @@ class PerStep(PerPosition):
     tags: tuple[str, ...] = ()
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         check_target_count("PerStep", z, y)
         loss, weight, labeled = self.loss(*self.select_labeled(z, y, w))
         dz = np.zeros_like(z)
@@ -143,4 +144,6 @@ class PerStep(PerPosition):
                 f"One class per step needs outputs (steps, {classes or 'classes'}); the net gives {tuple(out_shape)}. "
                 "Use lstm_classifier or a pretrained model, or end in a Dense layer after return_sequences=True."
             )
+        if target_shape is not None and len(target_shape) != 1:
+            raise InvalidValueError(f"PerStep needs one list of classes per row; got the shape {tuple(target_shape)}.")
         self.loss.check_shapes(out_shape[1:], classes)

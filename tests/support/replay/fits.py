@@ -25,6 +25,7 @@ from tests.support.replay import rows
 from tests.support.spark_processes import ROOT
 
 PRETRAINED = ROOT / "tests/golden/pretrained"
+BERT = str(PRETRAINED / "bert")
 MLP = {"name": "mlp", "hidden": [16, 16]}
 TABULAR = {"name": "tabular", "hidden": 16, "members": 2}
 CNN = {"name": "cnn", "filters": [4, 8]}
@@ -78,7 +79,7 @@ def declare(column, kind, **options):
     return {"columns": {column: {"kind": kind, **options}}}
 
 
-encode_text = partial(declare, "note", "text", encoder=str(PRETRAINED / "bert"))
+encode_text = partial(declare, "note", "text", encoder=BERT)
 encode_images = partial(declare, "png", "image", encoder=str(PRETRAINED / "resnet"))
 SPARSE = {"training": {"embedding_updates": "sparse"}}
 PLAIN = {"optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}}
@@ -134,6 +135,8 @@ TASKS = {
     "autoencoder": table({"name": "autoencoder", "hidden": 16}, COLUMNS, None, "autoencoder"),
     "reconstruction": table(MLP, ["x", "z"], None, "reconstruction", spec={"task": "autoencoder"}),
     "segmentation": images({"name": "unet", "filters": [4, 8]}, ["pixels"], "mask", "segmentation"),
+    "tagging": mixed(BERT, ["words"], "word_tags", "tagging"),
+    "tagged_steps": mixed({"name": "lstm_classifier", "units": 8}, ["series"], "step_classes", "tagging"),
     "text_pairs": mixed(
         "tabular", ["note", "reply"], None, "text_pairs", spec={"task": "text_pairs", **encode_text(tune="full")}
     ),
@@ -165,6 +168,8 @@ INPUTS = {
     "text_in_a_table": mixed(TABULAR, ["x", "note"], "flag", "text"),
     "frozen_text": mixed("tabular", ["note"], "flag", "text", spec=encode_text()),
     "lora": mixed("tabular", ["note"], "flag", "text_pairs", spec=encode_text(tune="lora")),
+    "named_model": mixed(BERT, ["note"], "flag", "text_pairs"),
+    "named_model_pairs": mixed({"name": BERT, "tune": "lora"}, ["note", "reply"], "flag", "text_pairs"),
     "sparse_vector": describe(
         rows.make_sparse_vectors,
         "tabular",

@@ -1,6 +1,7 @@
 """Imported transformers modules keep their label names and their own loss."""
 
 import enum
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -8,7 +9,8 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl.config import ModelConfig
+from sparkdl.config import ModelConfig, settings
+from tests.support.commands import require_success
 
 torch = pytest.importorskip("torch")
 
@@ -70,6 +72,25 @@ def test_a_checkpoint_with_sorted_classes_resumes(tmp_path):
     assert model.classes == tuple(sorted(NAMES))
 
 
+@pytest.mark.parametrize(
+    ("module", "labels"),
+    [(Named, [["card", "refund"], ["fee"], []] * 8), (partial(OwnLoss, 3), np.linspace(0, 1, 24))],
+    ids=["tags", "loss"],
+)
+def test_a_released_run_keeps_its_tags_and_its_loss(module, labels, tmp_path, monkeypatch):
+    rows = pd.DataFrame({"x": X, "y": labels})
+    options = {"label": "y", "checkpoints": tmp_path, "workers": 1}
+    with monkeypatch.context() as patch:
+        patch.setattr(settings, "NEWEST_REVISION", 2)
+        for name in ("_labels", "_arguments"):
+            patch.setattr(f"sparkdl.api.torch.{name}.may_follow_module", lambda spec: False)
+        first = sparkdl.fit(rows, module(), epochs=1, **options)
+    for epochs in (2, 3):
+        model = sparkdl.fit(rows, module(), epochs=epochs, **options)
+        assert (model.targets, model.model.loss) == (first.targets, first.model.loss)
+        assert model.history[0] == first.history[0]
+
+
 def test_earlier_defaults_sort_the_classes():
     model = fit({"x": X, "y": NAMES * 8}, Named(), DataSpec("x", "y", defaults_version=8))
     assert model.classes == tuple(sorted(NAMES))
@@ -96,6 +117,20 @@ def test_a_search_follows_the_names():
 def test_the_short_call_prefers_the_own_loss(power, loss, expected):
     model = fit({"x": X, "y": np.linspace(0, 1, 24)}, OwnLoss(power), label="y", loss=loss)
     assert type(nn.unwrap_loss(model.model.loss)) is expected
+
+
+def test_sample_weights_rule_out_an_own_loss_of_the_whole_batch():
+    rows = {"x": X, "y": np.linspace(0, 1, 24), "w": [1.0, 2.0] * 12}
+    assert fit(rows, OwnLoss(3), {"weight": "w"}, label="y").model.loss == nn.MSE()
+
+
+@pytest.mark.parametrize(("more", "expected"), [([], nn.GraphLoss), (["loss.name=mse"], nn.MSE)])
+def test_the_command_prefers_the_own_loss(more, expected, tmp_path):
+    pd.DataFrame({"x": X, "y": np.linspace(0, 1, 24)}).to_parquet(tmp_path / "rows.parquet")
+    keys = [f"model.function={__name__}:OwnLoss", "model.power=3", "training.epochs=1", *more]
+    paths = ["--data", tmp_path / "rows.parquet", "--output", tmp_path / "model"]
+    require_success("train", *paths, "--label=y", f"--allow-code={__name__}", *(f"--set={key}" for key in keys))
+    assert type(sparkdl.load(tmp_path / "model").model.loss) is expected
 
 
 def test_the_estimators_keep_the_loss_and_the_names(spark):

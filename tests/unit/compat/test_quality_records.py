@@ -21,6 +21,10 @@ def test_every_task_has_a_program_and_every_program_its_records():
     assert LATEST.keys() == quality.PROGRAMS.keys()
     assert RECORDS["0.2.0"].keys() == quality.PROGRAMS.keys() - quality.FIRST_VERSIONS.keys()
     assert not (quality.UNRELEASED_PROGRAMS and sparkdl.__version__ in RECORDS)
+
+
+@pytest.mark.long
+def test_unreleased_programs_keep_their_limits():
     assert [name for name, (run, limit) in quality.UNRELEASED_PROGRAMS.items() if not run(seed=0).error < limit] == []
 
 

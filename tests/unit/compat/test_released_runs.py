@@ -31,9 +31,21 @@ def restore(release, name, tmp_path, monkeypatch):
 
 
 def test_every_task_has_a_case_and_every_case_its_records():
-    assert released_runs.TASKS.keys() >= BUILT_IN - UNRELEASED_PROGRAMS.keys()  # no release has records of those
-    assert {name for _, name in JOURNALS} == released_runs.TASKS.keys()
-    assert {name for _, name in CHECKPOINTS} == {*released_runs.FITS, released_runs.COMMAND}
+    assert released_runs.TASKS.keys() >= BUILT_IN
+    unreleased = UNRELEASED_PROGRAMS.keys()  # no release has records of those
+    assert {name for _, name in JOURNALS} == released_runs.TASKS.keys() - unreleased
+    assert {name for _, name in CHECKPOINTS} == {*released_runs.FITS, released_runs.COMMAND} - unreleased
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", UNRELEASED_PROGRAMS)
+def test_the_next_release_can_record_a_new_task(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    released_runs.copy_encoder()
+    expected = released_runs.record_checkpoint(tmp_path / "record", name)
+    model = released_runs.train(name, Path("checkpoints", name))
+    np.testing.assert_allclose(released_runs.score(name, model), expected, **TOLERANCE)
+    assert len(released_runs.record_journal(tmp_path / "record", name)["scores"]) == len(released_runs.RATES)
 
 
 @pytest.mark.long

@@ -144,6 +144,20 @@ def test_the_command_line_fine_tunes_on_a_folder_of_photos(form, tmp_path):
     assert sparkdl.load(tmp_path / "model").predict_labels({"image": make_images()}).tolist() == [*"abc"]
 
 
+@pytest.mark.long
+def test_a_rate_in_a_file_keeps_the_rest_of_the_recipe(model, tmp_path, monkeypatch):
+    monkeypatch.chdir(GOLDEN)  # as for a column's encoder, a relative folder starts from the working directory
+    ROWS.to_parquet(tmp_path / "rows.parquet")
+    (tmp_path / "job.toml").write_text(
+        'model = "bert"\noptimizer.lr = 0.01\ntraining.epochs = 1\noutput.model = "model"\n'
+        '[data]\ntrain = "rows.parquet"\nfeatures = ["text"]\nlabel = "topic"\n'
+    )
+    assert main(["train", str(tmp_path / "job.toml")]) == 0
+    settings = sparkdl.load(tmp_path / "model").settings
+    assert settings["optimizer.lr"].value == 0.01
+    assert settings["optimizer.name"].value == model.settings["optimizer.name"].value
+
+
 def test_the_estimator_takes_the_name_and_the_model_scores_in_sql(spark, tmp_path):
     df = spark.createDataFrame(ROWS)
     NeuralNetworkClassifier(network=BERT, featuresCol="text", labelCol="topic", maxIter=1).save(str(tmp_path / "stage"))

@@ -5,9 +5,9 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, nn
+from sparkdl import DataSpec, nn, tuning
 from sparkdl.__main__ import main
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import SparseVectorBatch
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
@@ -94,6 +94,37 @@ def test_each_word_of_a_long_text_is_read_with_context_on_both_sides(count):
         (window,), (position,) = np.nonzero(np.isclose(candidates, state, rtol=0, atol=1e-12).all(axis=2))
         assert windows[window, position] == token
         assert 1 < position < 6 or token in tokens[[1, -2]]
+
+
+def test_the_gradient_flows_through_windows_and_shared_tokens():
+    body = nn.TextEncoder(vocabulary=30, positions=6, width=4, depth=1, heads=1, hidden=4, pooling="none")
+    model = nn.Model(nn.WordEncoder(body, 6), nn.MSE(), (1,))
+    rng = np.random.default_rng(0)
+    params, direction = rng.normal(0, 0.3, (2, model.layout.size))
+    words = np.array([0, 1, 0, 2, 1, 1, 0, 1, 1, 1, 1, 0, 0, 1, 0])
+    x = SparseVectorBatch(np.array([0, 12, 12, 15]), rng.integers(1, 30, 15), words).serialize_vectors()[:, None]
+    view = model.layout.view_by_layer
+    y, cache = model.net.forward(view(params), x, nn.Ctx())
+    dy = rng.normal(size=y.shape)
+    gradient = np.zeros_like(params)
+    model.net.backward(view(params), cache, dy, view(gradient), nn.Ctx())
+    up, down = (model.net.forward(view(params + step * direction), x, nn.Ctx())[0] for step in (1e-6, -1e-6))
+    assert gradient @ direction == pytest.approx(np.vdot(dy, up - down) / 2e-6, rel=1e-5)
+
+
+def test_operations_on_whole_rows_are_refused(tagger):
+    rows = make_words()
+    operations = {
+        "ensembles": lambda: tuning.ensemble([tagger, tagger]),
+        "support ensembles": lambda: tuning.fit_ensemble(rows, BERT, DataSpec("words", "tags"), 2),
+        "distillation": lambda: tuning.distill(tagger, rows, "lstm_classifier"),
+        "one per word": lambda: tagger.embed(rows),
+        "one per step": lambda: tagger.explain(rows),
+    }
+    for message, operation in operations.items():
+        with pytest.raises(ConfigError, match=message):
+            operation()
+    assert tagger.get_encoder().encode(["my card", "fee"]).ndim == 2
 
 
 def test_words_get_tags_and_text_gets_spans(tagger):

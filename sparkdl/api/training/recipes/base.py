@@ -20,7 +20,7 @@ from sparkdl.defaults.large_batch import BatchRule, choose_network_rule
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, unwrap_loss
-from sparkdl.tasks.registry import attach_task, choose_task
+from sparkdl.tasks.registry import TASKS, attach_task, choose_task
 from sparkdl.train import Callback, FitSpec, Metric, Training
 
 Operation = Literal["large batches", "ensembles", "distillation", "architecture search"]
@@ -78,7 +78,7 @@ class Recipe(ABC):
     @classmethod
     def require(cls, operation: Operation, task_name: str) -> None:
         """Raise ConfigError unless the recipe supports an operation."""
-        if not cls.supports(operation):
+        if not cls.supports(operation) or operation in getattr(TASKS.get(task_name), "excluded_operations", ()):
             raise ConfigError(
                 f"The task {task_name!r} does not support {operation}. Use the model that sparkdl.fit or "
                 "tuning.search returns."

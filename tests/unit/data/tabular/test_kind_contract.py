@@ -89,7 +89,28 @@ def fit(name, rows=None, **options):
 
 
 def test_every_registered_kind_has_a_case():
-    assert CASES.keys() == KINDS.keys() - {"padded_tensor"}  # only PyTorch modules take it; see test_torch_arguments.py
+    # Only PyTorch modules take the first; see test_torch_arguments.py. Only taggers take the second; see below.
+    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "tagged_text"}
+
+
+@pytest.mark.long
+def test_tagged_text_trains_saves_predicts_and_rejects_other_types(tmp_path):
+    rows = pa.table({"x": [["my", "card"], ["fee"], ["why", "not", "?"]] * 4, "y": [[0, 1], [1], [0, 0, 1]] * 4})
+    options = {"net": str(GOLDEN / "bert"), "spec": sparkdl.DataSpec("x", "y"), "epochs": 1, "workers": 1}
+    model = sparkdl.fit(rows, **options)
+    kind = model.data.preprocess.column_kinds["x"]
+    assert type(kind) is KINDS["tagged_text"]
+    assert kind_from_json(json.loads(json.dumps(kind_to_json(kind)))) == kind
+
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    expected = model.predict(rows)
+    np.testing.assert_array_equal(loaded.predict(rows), expected)
+    np.testing.assert_allclose(loaded.predict(rows.to_pylist()[2])[0], expected[2], atol=1e-6)
+    tuned = sparkdl.fit(rows, **options, weights=tmp_path / "model")
+    assert tuned.data.preprocess.to_json() == model.data.preprocess.to_json()
+    with pytest.raises(DataError, match="column 'x' has type list"):
+        sparkdl.fit(rows.set_column(0, "x", rows["y"]), **options)
 
 
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.long] * (n == "image")) for n in CASES])
