@@ -32,6 +32,7 @@ from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders, se
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
+from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer
@@ -46,8 +47,7 @@ from sparkdl.tasks.registry import attach_task, find_named_task, get_task, requi
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 
-# Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.from sparkdl.lazy import LazyRegistry
-
+# Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
 if TYPE_CHECKING:
     from pyspark import RDD
     from pyspark.sql import Column, DataFrame
@@ -63,7 +63,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_models:save_pretrained"})
-
 REPR_METRICS = ("entity_f1", "accuracy", "auc")  # beside the task's primary metric
 
 

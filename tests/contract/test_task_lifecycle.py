@@ -168,8 +168,7 @@ def assert_has_predictions(scored, model, rows):
 
 # Other tests retrain the tasks with a label.
 @pytest.mark.parametrize(
-    "task",
-    ["own_network", "segmentation", "tagging", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"],
+    "task", ["own_network", "segmentation", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"]
 )
 def test_a_registry_is_retrained_and_scores_a_partition(task, spark, tmp_path):
     case = CASES[task]

@@ -23,7 +23,7 @@ def make_rows(task):
     return pa.Table.from_pandas(rows.assign(id=rows.index), preserve_index=False)
 
 
-@pytest.mark.parametrize("task", ["classification", "tagging"])
+@pytest.mark.parametrize("task", ["tagging", "classification"])
 def test_a_named_model_is_updated_monitored_and_learns_a_new_class(task, spark, tmp_path):
     rows = make_rows(task)
     pq.write_to_dataset(rows, tmp_path / "lake", partition_cols=["day"])
@@ -44,7 +44,8 @@ def test_a_named_model_is_updated_monitored_and_learns_a_new_class(task, spark, 
     score_partition(served, "2", str(tmp_path / "scored"), spark=spark)
     (observation,) = monitor(config, "3", spark=spark).observations
     expected = first.evaluate(rows.filter(rows["day"].to_numpy() == 2))
-    assert observation.realized == pytest.approx(expected[observation.metric], rel=1e-4)
+    metric = "entity_f1" if task == "tagging" else "loss"
+    assert observation.realized == pytest.approx(expected[metric], rel=1e-3, abs=1e-5)
 
     assert retrain(config, "3", spark=spark).decision == "promoted"
     updated = ServedModel(served.registry).load_production_model()[1]

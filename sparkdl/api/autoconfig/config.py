@@ -61,9 +61,7 @@ class InferredConfig:
     @property
     def fallback_loss(self) -> Loss | None:
         """The loss of the inferred task, as the object that yields to a PyTorch module's own loss."""
-        if self.loss is None or self.task:
-            return None
-        return (REGRESSION if self.regression else MULTILABEL).default_loss
+        return {"mse": REGRESSION.default_loss, "binary_cross_entropy": MULTILABEL.default_loss}.get(self.loss or "")
 
     @property
     def spec_arguments(self) -> dict[str, Any]:

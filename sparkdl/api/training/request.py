@@ -29,7 +29,6 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
@@ -120,11 +119,10 @@ def resolve_arguments(
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
     plan = to_checkpoint_plan(checkpoints)
-    if _resumes_released_module(settings.net, plan):
-        earlier, settings, classes, module = importer(data, ignore_module(data_spec), settings, classes)
-        data_spec = earlier.with_version_of(data_spec)
-    else:
-        data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
+    # A run that a release began keeps its sorted tags and its inferred loss, whatever a module offers.
+    is_released = name_network(settings.net) is None and get_revision(read_resumed_settings(plan)) < 3
+    adapted = importer(data, ignore_module(data_spec) if is_released else data_spec, settings, classes)
+    data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_version_of(data_spec))
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
@@ -147,12 +145,6 @@ def resolve_arguments(
         module=module,
         decisions=decisions,
     )
-
-
-def _resumes_released_module(net: Any, plan: CheckpointPlan | None) -> bool:
-    """Return whether the network may be a module whose run began before its label names and own loss counted."""
-    may_be_module = name_network(net) is None and not isinstance(net, Layer)
-    return may_be_module and get_revision(read_resumed_settings(plan)) < 3
 
 
 def list_given_values(spec: DataSpec, settings: FitSettings, strategy: Strategy, workers: int) -> dict[str, Any]:
