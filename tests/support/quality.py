@@ -212,7 +212,7 @@ def tag_words(seed):
     noisy = np.where(rng.random(classes.shape) < 0.1, rng.integers(0, 3, classes.shape), classes)
     tags = np.array(["O", "B-A", "B-B"])
     rows = pd.DataFrame({"words": np.array(list("abcdefgh"))[letters].tolist(), "y": tags[noisy].tolist()})
-    model = fit(rows[:400], sparkdl.DataSpec(["words"], "y"), seed, str(ENCODER))
+    model = fit(rows[:400], {"label": "y"}, seed, {"name": "lstm_classifier", "units": 16})
     expected = tags[classes[400:], None] == np.array(model.classes)
     return Outcome(compute_mse(model.predict(rows[400:]), expected), model, rows[400:])
 
@@ -279,7 +279,7 @@ NEWER_PROGRAMS = {
     "recommendation": recommend,
 }
 # No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {"tagging": (tag_words, 0.1)}
+UNRELEASED_PROGRAMS = {"tagging": (tag_words, 0.01)}
 FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | dict.fromkeys(("segmentation", "short_cnn"), (0, 6))
 PROGRAMS = {
     "classification": classify,

@@ -57,7 +57,8 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         from sparkdl.pretrained.loading import read_modality
 
         given = given._replace(modality=read_modality(str(given.network)))
-    if given.task in (None, "classification", TAGGING) and given.reads_contents and len(spec.label_columns) == 1:
+    open_tasks = (TAGGING,) if given.may_be_module else (None, "classification", TAGGING)
+    if given.task in open_tasks and given.reads_contents and len(spec.label_columns) == 1:
         tagged = find_tagged_column(sample, spec.label_name, names)
         given = given._replace(task=TAGGING, tagged=tagged) if tagged else given
     task = None

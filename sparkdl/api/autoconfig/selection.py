@@ -35,6 +35,7 @@ class Selection(NamedTuple):
         reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
         modality: What the network reads if it is a pretrained model: "text" or "image".
         tagged: The column of lists whose steps the label classifies, if any.
+        may_be_module: Whether the network may be a PyTorch module, which reads lists of labels in its own way.
     """
 
     features: Sequence[str] = ()
@@ -50,6 +51,7 @@ class Selection(NamedTuple):
     reads_contents: bool = True
     modality: str = ""
     tagged: str | None = None
+    may_be_module: bool = False
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""

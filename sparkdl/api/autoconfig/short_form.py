@@ -36,7 +36,7 @@ from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import may_read_contents
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Loss
+from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
@@ -253,6 +253,7 @@ def _infer_call(
         )
     given = given.add_options(arguments)._replace(features=opened.features, task=task, network=network)
     given = given._replace(reads_contents=given.reads_contents and may_read_contents(draft))
+    given = given._replace(may_be_module=network == OWN_NETWORK and not isinstance(net, Layer | list))
     with supervise(opened.rows):
         inferred, hints = infer_config(opened.rows, DataConfig(draft, opened.path), given, opened.door)
     chosen = inferred.spec_arguments

@@ -161,7 +161,8 @@ def _describe_overrides(
     keys = table.get("data", {})
     model = table.get("model", {})
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
-    given = given._replace(network=match_name(str(model.get("name", "")), NETWORKS) or None)
+    network = match_name(str(model.get("name", "")), NETWORKS) or None
+    given = given._replace(network=network, may_be_module="function" in model)
     if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
         given = given._replace(features=keys["features"])
     if not model.get("weights"):

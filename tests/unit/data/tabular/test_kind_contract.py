@@ -106,7 +106,7 @@ def test_tagged_text_trains_saves_predicts_and_rejects_other_types(tmp_path):
     loaded = sparkdl.load(tmp_path / "model")
     expected = model.predict(rows)
     np.testing.assert_array_equal(loaded.predict(rows), expected)
-    np.testing.assert_allclose(loaded.predict(rows.to_pylist()[2])[0], expected[2], atol=1e-6)
+    np.testing.assert_allclose(loaded.predict(rows.to_pylist()[2:3])[0], expected[2], atol=1e-6)
     tuned = sparkdl.fit(rows, **options, weights=tmp_path / "model")
     assert tuned.data.preprocess.to_json() == model.data.preprocess.to_json()
     with pytest.raises(DataError, match="column 'x' has type list"):
