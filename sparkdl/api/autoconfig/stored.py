@@ -32,7 +32,7 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if not isinstance(weights, TrainedModel):
         return {}
     model = weights.model
-    net = weights._task.network or model.net
+    net: Any = weights._task.network or model.net
     loss = None if weights._task.network else unwrap_loss(model.loss)
     if weights._module is not None:
         net = weights.to_torch()

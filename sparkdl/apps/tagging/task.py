@@ -66,7 +66,7 @@ class Tagging(PositionClasses):
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)
-        return index, (index < len(data.classes)).all(axis=1)
+        return index, np.asarray((index < len(data.classes)).all(axis=1))
 
     def analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis:
         probabilities, actual, _ = PerStep().select_labeled(predicted, data.encode_stored_labels(y), None)

@@ -35,7 +35,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     from sparkdl.pretrained.loading import read_modality
 
     stored = spec.columns.get(spec.features[0])
-    given = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
+    given: dict[str, Any] = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
     if isinstance(stored, PretrainedKind) and stored.head and stored.encoder == name:
         given = {field.name: getattr(stored, field.name) for field in fields(stored)} | given
         kind: type[PretrainedKind] = Image if isinstance(stored, Image) else Text
