@@ -53,7 +53,7 @@ def convert_config(
             )
     block, depths = RESNETS[config["architecture"]]
     widths = [(64 if block == "basic" else 256) << stage for stage in range(4)]
-    model = {"model_type": "resnet", "layer_type": block, "depths": depths, "hidden_sizes": widths}
+    model: dict[str, Any] = {"model_type": "resnet", "layer_type": block, "depths": depths, "hidden_sizes": widths}
     stored = config.get("pretrained_cfg", config)  # early releases of timm wrote one flat table
     inputs = DEFAULTS | {key: value for key, value in stored.items() if value}
     if config.get("num_classes", stored.get("num_classes")):

@@ -9,8 +9,8 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import ParamSpec
-from sparkdl.nn.layers.encoders import TOKEN_TABLE
 from sparkdl.nn.layers.packed_transformer import LORA_SCALE
+from sparkdl.nn.layers.text_readers import TOKEN_TABLE
 from sparkdl.pretrained.architectures import TensorMapping
 
 
