@@ -32,6 +32,7 @@ from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders, se
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
+from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_models:save_pretrained"})
 REPR_METRICS = ("entity_f1", "accuracy", "auc")  # beside the task's primary metric
 
 
@@ -566,9 +568,7 @@ class TrainedModel:
         Raises:
             ConfigError: If the network is not a pretrained model, or the path exists and may not be replaced.
         """
-        from sparkdl.apps.text.hub_models import save_pretrained
-
-        save_pretrained(self, path, overwrite)
+        EXPORTERS["transformers"](self._scorer, path, overwrite)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.

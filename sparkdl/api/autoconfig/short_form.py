@@ -36,15 +36,13 @@ from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import may_read_contents
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Loss
+from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (
-    MULTILABEL,
     NETWORK_TASKS,
-    REGRESSION,
     TASKS,
     choose_task,
     find_implied_task,
@@ -255,14 +253,15 @@ def _infer_call(
         )
     given = given.add_options(arguments)._replace(features=opened.features, task=task, network=network)
     given = given._replace(reads_contents=given.reads_contents and may_read_contents(draft))
+    given = given._replace(may_be_module=network == OWN_NETWORK and not isinstance(net, Layer | list))
     with supervise(opened.rows):
         inferred, hints = infer_config(opened.rows, DataConfig(draft, opened.path), given, opened.door)
     chosen = inferred.spec_arguments
     columns = {"columns": {**chosen.get("columns", {}), **(arguments.get("columns") or {})}}
     spec = resolve_spec(chosen | arguments | columns | {"features": chosen["features"]})
     default_loss: Any = None if spec.task_name else inferred.loss
-    if default_loss and network == OWN_NETWORK and not inferred.task:
-        default_loss = (REGRESSION if inferred.regression else MULTILABEL).default_loss  # see `is_fallback_loss`
+    if default_loss and network == OWN_NETWORK:
+        default_loss = inferred.fallback_loss or default_loss
     call = Call(opened.data, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
     call = call._replace(
         hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Label
+from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.autoconfig.targets import choose_position_network, resolve_mask_target
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -23,7 +24,9 @@ from sparkdl.api.training.settings import FitSettings, resolve_component, resolv
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.settings import get_revision
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import Auto, Strategy, check_compatibility
@@ -115,7 +118,11 @@ def resolve_arguments(
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
-    data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
+    plan = to_checkpoint_plan(checkpoints)
+    # A run that a release began keeps its sorted tags and its inferred loss, whatever a module offers.
+    is_released = name_network(settings.net) is None and get_revision(read_resumed_settings(plan)) < 3
+    adapted = importer(data, ignore_module(data_spec) if is_released else data_spec, settings, classes)
+    data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_version_of(data_spec))
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
@@ -129,7 +136,7 @@ def resolve_arguments(
         settings=settings,
         strategy=chosen,
         classes=classes,
-        checkpoints=to_checkpoint_plan(checkpoints),
+        checkpoints=plan,
         weights=weights,
         freeze=patterns,
         workers=workers,
