@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from bench.data.converters import dated, images, large, replays, retail, series, speech, tables
+from bench.data.converters import dated, images, language, large, replays, retail, series, speech, tables
 from bench.data.download import Source
 from bench.data.errors import PreparationError
 from bench.data.prepare import Dataset
@@ -56,6 +56,14 @@ DATASETS = (
     Dataset("mnist/test.parquet", partial(images.convert_mnist, "test"), _find("mnist.zip"), 10_000),
     Dataset("banking77/train.parquet", tables.convert_banking, _find("banking-train.csv"), 10_003),
     Dataset("banking77/test.parquet", tables.convert_banking, _find("banking-test.csv"), 3_080),
+    Dataset("language/reviews.parquet", language.convert_reviews, _find("sst2-train.tsv", "sst2-dev.tsv"), 7_792, 872),
+    Dataset(
+        "language/commands.parquet",
+        language.convert_commands,
+        _find("snips-train.in", "snips-train.out", "snips-test.in", "snips-test.out"),
+        13_784,
+        700,
+    ),
     Dataset("tabular/adult-train.csv", Path.read_bytes, _find("adult-train.csv"), 32_561),
     Dataset("tabular/adult-test.csv", Path.read_bytes, _find("adult-test.csv"), 16_281),
     Dataset("tabular/amazon-access.csv", Path.read_bytes, _find("amazon-access.csv"), 32_770),
