@@ -133,9 +133,10 @@ def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool
 def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:
     """Return the output layer with its labels. That of a regression also undoes the scaling of the targets."""
     loss = model.model.loss
-    if model.classes:
-        return OutputLayer(W, b, model.classes, None if model.data.spec.has_steps else SINGLE_LABEL)
-    labels = model.targets or (model.data.spec.label_columns if len(b) == 1 else tuple(range(len(b))))
+    if model.data.classes:
+        return OutputLayer(W, b, model.data.classes, None if model.data.spec.has_steps else SINGLE_LABEL)
+    is_named = len(b) == 1 and model.data.train_rows  # a finished model has no label column yet
+    labels = model.targets or (model.data.spec.label_columns if is_named else tuple(range(len(b))))
     if model.predicts_probabilities:
         return OutputLayer(W, b, labels, MULTI_LABEL)
     below, shift, above = loss.to_predictions(np.outer([-1.0, 0.0, 1.0], np.ones(len(b)))).reshape(3, -1)

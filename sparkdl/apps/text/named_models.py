@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
@@ -27,10 +27,18 @@ from sparkdl.nn import Loss
 from sparkdl.train import Metric
 
 BATCH = 16
-MIN_UPDATES = 100
-MAX_EPOCHS = 10
-RATES = Rates(lora=1e-3, scales_lora=True)
-NEW_TAGGER_RATES = Rates(2e-3, 2.5e-4, 1e-2, scales_lora=True)  # no linear probe has fitted its output layer
+MAX_EPOCHS = 15
+
+
+class Pace(NamedTuple):
+    """The least number of updates, which few rows reach by more epochs, and the learning rates."""
+
+    updates: int
+    rates: Rates
+
+
+USUAL = Pace(100, Rates(lora=1e-3, scales_lora=True))
+NEW_TAGGER = Pace(250, Rates(2e-3, 2.5e-4, 1e-2, scales_lora=True))  # no linear probe has fitted its output layer
 
 
 @dataclass(frozen=True)
@@ -65,16 +73,16 @@ class NamedModelRecipe(Recipe):
         return self.preset.apply_preprocessing_defaults(spec, has_validation_set)
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
-        training = apply_defaults(given.training, batch_size=BATCH)
-        epochs = math.ceil(MIN_UPDATES * training.batch_size / info.train_rows)
-        training = apply_defaults(training, epochs=min(max(epochs, finetuning_defaults.EPOCHS), MAX_EPOCHS))
         kind = list_pretrained_features(info)[0].kind
+        has_head = origin.is_warm_start or list_kept_outputs(info, kind.get_encoder())
+        pace = NEW_TAGGER if info.spec.has_steps and not has_head else USUAL
+        training = apply_defaults(given.training, batch_size=BATCH)
+        epochs = math.ceil(pace.updates * training.batch_size / info.train_rows)
+        training = apply_defaults(training, epochs=min(max(epochs, finetuning_defaults.EPOCHS), MAX_EPOCHS))
         if training.int8 is None and kind.tune == "lora" and training.precision == "float32":
             training = replace(training, int8=are_kernels_enabled(training.dtype) and get_int8_register_bytes() > 0)
-        has_head = origin.is_warm_start or list_kept_outputs(info, kind.get_encoder())
-        rates = NEW_TAGGER_RATES if info.spec.has_steps and not has_head else RATES
         net = build_named_model(info, info.shape, 1)
-        return fill_finetuning_defaults(net, info, given._replace(training=training), rates)
+        return fill_finetuning_defaults(net, info, given._replace(training=training), pace.rates)
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return partial(build_named_model, info)

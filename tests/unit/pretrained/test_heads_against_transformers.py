@@ -82,7 +82,9 @@ def test_a_reranker_joins_and_truncates_pairs_as_the_tokenizer_does(kind, tmp_pa
     step = "a" if kind == "roberta" else "my "
     pairs = [{"text": (step * a).strip(), "text_pair": (step * b).strip()} for a, b in lengths]
     model = sparkdl.from_pretrained(tmp_path, ["text", "text_pair"], max_length=32)
-    np.testing.assert_allclose(model.predict(pairs), run_pipeline(tmp_path, "text", pairs, ["LABEL_0"]), atol=1e-5)
+    model.save_pretrained(tmp_path / "out")
+    for folder in (tmp_path, tmp_path / "out"):
+        np.testing.assert_allclose(model.predict(pairs), run_pipeline(folder, "text", pairs, ["LABEL_0"]), atol=1e-5)
 
 
 @pytest.mark.parametrize("kind", TEXT_KINDS)

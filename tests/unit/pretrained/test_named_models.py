@@ -107,7 +107,7 @@ def test_pairs_are_read_together(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("strategy", ["tree_aggregate", "allreduce", "model_averaging", "gossip"])
 def test_each_job_type_fine_tunes_and_resumes(strategy, tmp_path):
-    options = {"strategy": strategy, "workers": 2, "checkpoints": tmp_path, "schedule": "constant"}
+    options = {"strategy": strategy, "workers": 2, "checkpoints": tmp_path, "schedule": "constant", "lr": 1e-5}
     fit(**options)
     model = fit(epochs=2, **options)
     assert model.updates == 2
@@ -122,7 +122,7 @@ def test_a_search_varies_the_options_of_the_model():
     result = search(
         ROWS.assign(text=ROWS.text + ROWS.id), BERT, spec, {"model.tune": ["full", "lora"]}, training={"epochs": 1}
     )
-    assert sorted(trial.values["model.tune"] for trial in result.records) == ["full", "lora"]
+    assert sorted(trial.params["model.tune"] for trial in result.records) == ["full", "lora"]
 
 
 @pytest.mark.long
