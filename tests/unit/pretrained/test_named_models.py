@@ -122,7 +122,7 @@ def test_a_search_varies_the_options_of_the_model():
     result = search(
         ROWS.assign(text=ROWS.text + ROWS.id), BERT, spec, {"model.tune": ["full", "lora"]}, training={"epochs": 1}
     )
-    assert sorted(trial.params["model.tune"] for trial in result.records) == ["full", "lora"]
+    assert sorted(record.trial.values["model.tune"] for record in result.records) == ["full", "lora"]
 
 
 @pytest.mark.long
