@@ -11,12 +11,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_list
+from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.errors import DataError
 from sparkdl.inputs import LABEL_PADDING
 
 
@@ -31,7 +32,13 @@ def read_step_labels(batch: pa.RecordBatch, spec: DataSpec, problems: InvalidRow
     lists = get_decoded_column(batch, name)
     problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
     for feature in {*spec.features} & {*batch.schema.names}:
-        if is_list((steps := get_decoded_column(batch, feature)).type):
+        steps = get_decoded_column(batch, feature)
+        if is_text(steps.type):  # a tokenizer would split the words differently from their tags
+            raise DataError(
+                f"Tags need a list of words with one word for each tag, but column {feature!r} holds strings. Split "
+                "the strings as they were tagged, for example with str.split."
+            )
+        if is_list(steps.type):
             lengths = measure_lists(lists), measure_lists(steps)
             rows = np.flatnonzero((lengths[0] != lengths[1]) & ~problems.bad)
             if len(rows):

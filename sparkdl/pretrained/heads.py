@@ -19,6 +19,7 @@ from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.pretrained.architectures import ARCHITECTURES, Config, TensorMapping
 
 CLASS_SUFFIXES = {"texts": "SequenceClassification", "words": "TokenClassification", "images": "ImageClassification"}
+TYPED_LABELS = "sparkdl_labels"  # in config.json, because id2label turns numbers and Booleans into strings
 INITIAL_STD = 0.02  # of a hidden layer that the checkpoint lacks
 
 
@@ -101,7 +102,8 @@ def describe_head(config: Config, head: str, output: OutputLayer) -> dict[str, A
         names = [config.get("id2label", {}).get(str(i), name) for i, name in enumerate(names)]
     family = ARCHITECTURES[config["model_type"]].model_class.removesuffix("Model")
     kept = {key: value for key, value in config.items() if key not in ("num_labels", "_num_labels")}
-    labels = {"id2label": dict(enumerate(names)), "label2id": {name: i for i, name in enumerate(names)}}
+    labels: dict[str, Any] = {"id2label": dict(enumerate(names)), "label2id": {name: i for i, name in enumerate(names)}}
+    labels[TYPED_LABELS] = output.labels
     return kept | labels | {"architectures": [f"{family}For{CLASS_SUFFIXES[head]}"], "problem_type": output.problem}
 
 
@@ -116,6 +118,8 @@ def name_tensors(config: Config, head: str, body: Mapping[str, Array], output: O
 def _read_labels(config: Config, count: int) -> tuple[Label, ...]:
     """Return the class names, or the indices if the names are placeholders. A repeated name gets its index."""
     names = [str(config.get("id2label", {}).get(str(i), f"LABEL_{i}")) for i in range(count)]
+    if list(map(str, config.get(TYPED_LABELS, ()))) == names:
+        return tuple(config[TYPED_LABELS])
     if all(name in (f"LABEL_{i}", str(i)) for i, name in enumerate(names)):
         return tuple(range(count))
     counts = Counter(names)

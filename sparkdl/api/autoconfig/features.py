@@ -144,7 +144,8 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
         return None, {column.name: reason for column in columns if column.name not in images}
     if given.modality == "text" and not given.tagged:
         texts = _find_texts(columns, str(given.network))
-        return None, {column.name: f"{given.network} reads only text" for column in columns if column.name not in texts}
+        reason = f"{given.network} reads {format_names(texts)}. To choose one text or a pair, list the features"
+        return None, {column.name: reason for column in columns if column.name not in texts}
     main: str | None
     if given.tagged:
         main = given.tagged
@@ -196,7 +197,9 @@ def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | Non
 def _find_texts(columns: Sequence[ColumnProfile], network: str) -> list[str]:
     """Return the one or two columns that a pretrained text model reads. Short texts look like categories."""
     strings = [column for column in columns if is_text(column.type) and not column.is_row_id]
-    found = [c.name for c in strings if c.kind == "text" or c.longest_text > 2] or [c.name for c in strings]
+    short = [column for column in strings if column.kind == "category"]
+    texts = [c for c in strings if c.kind == "text"] or [c for c in short if c.longest_text > 2] or short or strings
+    found = [column.name for column in texts]
     if len(found) not in (1, 2):
         raise ConfigError(
             f"{network} reads one column of texts, or two for pairs; got {format_names(found) or 'none'}. Choose them "

@@ -59,7 +59,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         given = given._replace(modality=read_architecture(str(given.network)).modality)
     open_tasks = (TAGGING,) if given.may_be_module else (None, "classification", TAGGING)
     if given.task in open_tasks and given.reads_contents and len(spec.label_columns) == 1:
-        tagged = find_tagged_column(sample, spec.label_name, names)
+        tagged = find_tagged_column(sample, spec.label_name, names, given.task == TAGGING or given.modality == "text")
         given = given._replace(task=TAGGING, tagged=tagged) if tagged else given
     task = None
     if given.task not in (SEGMENTATION, TAGGING) and given.unlabeled_task is None:

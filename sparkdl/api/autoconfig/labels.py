@@ -66,20 +66,25 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
 
 
-def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str]) -> str | None:
+def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], is_expected: bool) -> str | None:
     """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
 
-    Lists of numbers with one length are left to regression, and lists that repeat no item to multi-label tasks.
+    Unless tagging `is_expected`, lists of numbers with one length are left to regression, and lists that repeat no item
+    to multi-label tasks.
     """
+    sample = sample.filter(sample[label].is_valid())
     labels = decode_arrow_encodings(sample[label].combine_chunks())
-    if not is_list(labels.type) or not (is_text(labels.type.value_type) or fits_int64(labels.type.value_type)):
+    if not (len(labels) and is_list(labels.type)) or not (
+        is_text(labels.type.value_type) or fits_int64(labels.type.value_type)
+    ):
         return None
     lengths = measure_lists(labels)
     lists = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in names}
     aligned = [n for n in names if is_list(lists[n].type) and np.mean(measure_lists(lists[n]) == lengths) > MOST_ROWS]
     words = [name for name in aligned if is_text(lists[name].type.value_type)]
     is_discrete = words or is_text(labels.type.value_type) or len(set(lengths)) > 1
-    if not (aligned and is_discrete and repeat_items([items for items in labels.to_pylist() if items])):
+    is_evident = is_discrete and repeat_items([items for items in labels.to_pylist() if items])
+    if not (aligned and (is_expected or is_evident)):
         return None
     return max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from typing import Any
 
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
@@ -34,9 +35,10 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     model = weights.model
     net: Any = weights._task.network or model.net
     loss = None if weights._task.network else unwrap_loss(model.loss)
+    named = [kind.encoder for kind in select_pretrained(weights.data.spec.columns).values() if kind.head]
     if weights._module is not None:
         net = weights.to_torch()
-    elif named := [kind.encoder for kind in select_pretrained(weights.data.spec.columns).values() if kind.head]:
+    elif named:
         net = RECIPES[PRETRAINED](name=named[0])
     elif net is model.net and "members" in map_layer_types_to_config_keys(flatten_settings(model=net)):
         net = DEFAULT
@@ -45,11 +47,13 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if not record:
         return derived
     replacements = {name: derived.get(name) for name in record["missing"]}
-    if "function" in record["values"].get("net", {}):  # only the user may allow importing it
+    if named or "function" in record["values"].get("net", {}):  # only the user may allow importing a function
         replacements["net"] = net
     arguments = build_arguments(record, replacements)
     if share := weights.data.spec.valid_fraction:  # so that the same rows stay held out
         arguments["spec"] = apply_defaults(arguments["spec"], valid_fraction=share)
+    if named:  # so that the pretrained model's own files are not needed
+        arguments["spec"] = replace(arguments["spec"], columns=weights.data.spec.columns)
     if "net" in replacements and arguments.get("loss") is None and weights._module is None:
         arguments["loss"] = loss  # which an imported network may have implied
     return {name: arguments.get(name) for name in derived}

@@ -102,8 +102,15 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
 
 def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
     """Return whether a list of labels belongs to the steps of a list, because no set of tags is meant or possible."""
-    could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name_network(net))
-    return not could_be_tags and not is_torch_module(net) and is_list(_find_type(data, spec.features[0]))
+    name = name_network(net)
+    could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name)
+    if could_be_tags or is_torch_module(net) or pa.types.is_floating(label.value_type):
+        return False
+    depth, element = unnest(_find_type(data, spec.features[0]))
+    if name in SEQUENCE_NETWORKS or names_pretrained_model(name):
+        return depth > 0
+    is_vector = depth == 1 and pa.types.is_floating(element)
+    return name is None and depth > 0 and not is_vector
 
 
 def choose_position_network(data: Any, spec: DataSpec) -> str:

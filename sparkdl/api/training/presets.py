@@ -55,7 +55,7 @@ def map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:
     return {str(kind): key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
 
 
-PRETRAINED = "pretrained"  # stands for the name of any pretrained model
+PRETRAINED = "<pretrained>"  # stands for the name of any pretrained model
 RECIPES = LazyRegistry[Callable[..., Preset]](
     {
         "tabular": "sparkdl.apps.tabular.preset:TabularModelPreset",

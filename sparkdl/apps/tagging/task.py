@@ -24,7 +24,7 @@ from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train import Metric
 from sparkdl.train.metrics import Accuracy, EntityF1
-from sparkdl.train.metrics.entities import find_entities
+from sparkdl.train.metrics.entities import OUTSIDE, PREFIXED, find_entities
 
 MAX_PADDED_LENGTH = 1 << 17  # words or characters of the rows that are scored together, each as long as the longest
 SPAN = pa.struct(
@@ -51,7 +51,8 @@ class Tagging(PositionClasses):
         return PerStep(inner, tags=tuple(map(str, data.classes))), data
 
     def choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
-        has_entities = any(str(label).startswith(("B-", "I-", "S-", "U-")) for label in data.classes)
+        prefixed = [tag for tag in map(str, data.classes) if PREFIXED.fullmatch(tag)]
+        has_entities = any("-" in tag or OUTSIDE in data.classes for tag in prefixed)
         return (EntityF1(), Accuracy()) if has_entities else ()
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:

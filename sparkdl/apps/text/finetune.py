@@ -21,7 +21,7 @@ from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Model
+from sparkdl.nn import BinaryCrossEntropy, Layer, Model
 from sparkdl.nn.layers.encoders import find_column_encoders, find_encoders
 from sparkdl.nn.transforms.features import find_linear_head, remove_head
 from sparkdl.train import FitSpec, TrainState
@@ -151,8 +151,8 @@ def fit_output_layer(
     if not encoders or not {f"{head}W", f"{head}b"} <= views.keys():
         return
     layer = encoders[0].output_layer
-    if layer is not None and (kept := list_kept_outputs(task.info, encoders[0])):
-        views[f"{head}W"][...], views[f"{head}b"][...] = layer.W[:, kept], layer.b[kept]
+    if kept := select_own_outputs(task.info, encoders[0], model.loss):
+        views[f"{head}W"][...], views[f"{head}b"][...] = kept
         return
     if layer is not None:
         old = format_names(list(map(str, layer.labels)))
@@ -176,15 +176,23 @@ def fit_output_layer(
     views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
 
 
-def list_kept_outputs(info: DataInfo, encoder: Encoder) -> list[int]:
-    """Return the outputs of the checkpoint's own head for the fit's classes, or [] unless it has them all.
+def select_own_outputs(info: DataInfo, encoder: Encoder, loss: object = None) -> tuple[Array, Array] | None:
+    """Return the weights and the bias of the checkpoint's own head for the fit's classes, or None unless it has all.
 
     Numbered classes say nothing about their meaning, so they match only if they are equally many.
     """
-    own = () if encoder.output_layer is None else encoder.output_layer.labels
+    if (own := encoder.output_layer) is None:
+        return None
     labels = info.classes or info.spec.tags
-    is_known = {*labels} <= {*own} and (len(labels) == len(own) or all(isinstance(each, str) for each in labels))
-    return list(map(own.index, labels)) if is_known else []
+    if len(own.labels) == 1 and own.problem != "regression":  # the logit of a match
+        if labels == (0, 1):
+            return own.W * [0, 1], own.b * [0, 1]
+        return (own.W, own.b) if isinstance(loss, BinaryCrossEntropy) and math.prod(info.target_shape) == 1 else None
+    is_named = all(isinstance(each, str) for each in labels)
+    if not (labels and {*labels} <= {*own.labels} and (is_named or len(labels) == len(own.labels))):
+        return None
+    kept = list(map(own.labels.index, labels))
+    return own.W[:, kept], own.b[kept]
 
 
 def _compute_output_layer_inputs(

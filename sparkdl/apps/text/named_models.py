@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
 from sparkdl.apps.text import finetuning_defaults
-from sparkdl.apps.text.finetune import list_kept_outputs
+from sparkdl.apps.text.finetune import select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.compiled.byte_tiles import get_int8_register_bytes
@@ -74,7 +74,7 @@ class NamedModelRecipe(Recipe):
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         kind = list_pretrained_features(info)[0].kind
-        has_head = origin.is_warm_start or list_kept_outputs(info, kind.get_encoder())
+        has_head = origin.is_warm_start or select_own_outputs(info, kind.get_encoder())
         pace = NEW_TAGGER if info.spec.has_steps and not has_head else USUAL
         training = apply_defaults(given.training, batch_size=BATCH)
         epochs = math.ceil(pace.updates * training.batch_size / info.train_rows)

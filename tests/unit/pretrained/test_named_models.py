@@ -1,6 +1,7 @@
 """A pretrained model's name or folder is a network at every entry point."""
 
 import json
+import shutil
 
 import numpy as np
 import pandas as pd
@@ -69,6 +70,36 @@ def test_an_export_returns_as_the_same_model(model, tmp_path):
     assert again.evaluate(ROWS) == pytest.approx(model.evaluate(ROWS), abs=1e-5)
     with pytest.raises(ConfigError, match="overwrite"):
         model.save_pretrained(tmp_path / "out")
+
+
+@pytest.mark.parametrize("classes", [(1, 2, 3), (False, True, True), ("0", "1", "2")])
+def test_an_export_keeps_the_type_of_its_classes(classes, tmp_path):
+    fit(ROWS.assign(topic=classes * 8)).save_pretrained(tmp_path / "out")
+    assert repr(sparkdl.from_pretrained(tmp_path / "out", "text").classes) == repr(tuple(sorted(set(classes))))
+
+
+def test_a_model_trains_further_without_its_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(BERT, "pretrained")
+    fit(net="pretrained").save("model")
+    shutil.rmtree("pretrained")
+    assert fit(net=None, weights="model").predict_labels(ROWS).tolist() == ROWS["topic"].tolist()
+
+
+@pytest.mark.parametrize("loss", [None, "binary_cross_entropy"])
+def test_a_reranker_keeps_its_head_for_binary_labels(loss, tmp_path):
+    rows = ROWS.assign(topic=[0, 1, 1] * 8)
+    reranker = fit(rows, loss="binary_cross_entropy")
+    reranker.save_pretrained(tmp_path / "out")
+    model = fit(rows.assign(topic=1 - rows.topic), str(tmp_path / "out"), loss=loss, lr=1e-12)
+    np.testing.assert_allclose(model.predict(rows).reshape(24, -1)[:, -1], reranker.predict(rows).ravel(), atol=1e-4)
+
+
+@pytest.mark.parametrize("other", [["2024-01-05 10:00:00", "2024-02-05 10:00:00"], ["New York City", "web"]])
+def test_a_time_or_a_category_does_not_become_half_of_a_pair(other, caplog):
+    rows = ROWS.assign(text=[f"why has the card number {i} not come" for i in range(24)], other=other * 12)
+    assert fit(rows).data.spec.features == ("text",)
+    assert "To choose one text or a pair" in caplog.text
 
 
 def test_a_model_with_another_head_names_what_can_be_exported(tmp_path):

@@ -166,6 +166,32 @@ def test_tags_must_be_as_many_as_the_words():
         sparkdl.fit(rows, BERT, label="tags", **QUIET)
 
 
+def test_tags_are_not_matched_to_the_words_of_a_string(tagger):
+    rows = make_words()
+    rows["words"] = rows.words.map(" ".join)
+    with pytest.raises(DataError, match="need a list of words"):
+        tagger.evaluate(rows)
+    with pytest.raises(DataError, match="need a list of words"):
+        sparkdl.fit(rows, BERT, label="tags", task="tagging", **QUIET)
+
+
+@pytest.mark.parametrize(("net", "options"), [(BERT, {}), ("lstm_classifier", {"task": "tagging"})])
+def test_tags_need_not_repeat_and_may_be_missing(net, options):
+    rows = pd.DataFrame({"words": [["my", "card", "is"], ["the", "fee"], ["my"]] * 8})
+    rows = rows.assign(tags=[["O", "B_X", "I_X"], ["O", "B_X"], None] * 8, text=rows.words.map(" ".join))
+    model = sparkdl.fit(rows, net, {"handle_invalid": "skip"}, label="tags", epochs=1, **options, **QUIET)
+    assert model.data.spec.features == ("words",)
+    assert "entity_f1" in model.evaluate(rows.dropna())
+
+
+@pytest.mark.parametrize("net", [None, "mlp", [nn.Dense(3)]])
+def test_one_hot_labels_of_vectors_are_no_steps(net):
+    rows = pd.DataFrame({"x": np.random.default_rng(0).normal(size=(30, 3)).tolist()})
+    rows["y"] = np.eye(3, dtype=int).tolist() * 10
+    with pytest.raises(sparkdl.errors.SparkdlError, match="one-hot"):
+        sparkdl.fit(rows, net, DataSpec(["x"], "y"), loss="cross_entropy", **QUIET)
+
+
 def test_a_set_of_tags_that_repeats_gets_a_warning(caplog):
     spec = DataSpec(["words"], "tags", columns={"words": {"kind": "categories", "length": 8}})
     sparkdl.fit(make_words(), "mlp", spec, epochs=1, **QUIET)
