@@ -150,9 +150,8 @@ def test_a_search_varies_the_options_of_the_model():
     from sparkdl.tuning import search
 
     spec = DataSpec(["text"], "topic", valid_fraction=0.3)
-    result = search(
-        ROWS.assign(text=ROWS.text + ROWS.id), BERT, spec, {"model.tune": ["full", "lora"]}, training={"epochs": 1}
-    )
+    rows = ROWS.assign(text=ROWS.text + ROWS.id)
+    result = search(rows, BERT, spec, {"model.tune": ["full", "lora"]}, sampler="grid", training={"epochs": 1})
     assert sorted(record.trial.values["model.tune"] for record in result.records) == ["full", "lora"]
 
 
