@@ -8,6 +8,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.backends.spark.serialization import from_file, to_bytes
 from sparkdl.nn.layers import packed_transformer
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.ops.int8 import Int8Matrix
@@ -99,3 +100,16 @@ def test_an_int8_fit_keeps_its_float_weights_and_resumes_bitwise(strategy, tmp_p
     if strategy in ("allreduce", "tree_aggregate"):
         fit(1, checkpoints=tmp_path)
         np.testing.assert_array_equal(fit(3, checkpoints=tmp_path).params, whole.params)
+
+
+def test_workers_map_both_int8_copies_from_the_file_of_their_executor(tmp_path):
+    model, params, _ = build("text", width=64)
+    frozen, _ = nn.freeze(model, params, ["*/W"])
+    (tmp_path / "broadcast").write_bytes(to_bytes(quantize_frozen_weights(frozen), lead=0))
+    values = from_file(str(tmp_path / "broadcast")).layout.constants.values()
+    strips = [each.strips for W in values if isinstance(W, Int8Matrix) for each in (W, W.T)]
+    assert all(each.any() for each in strips)
+    with open(tmp_path / "broadcast", "r+b") as file:  # which only a mapping notices
+        file.write(bytes((tmp_path / "broadcast").stat().st_size))
+    assert len(strips) == 2 * 4 * SIZES["depth"]
+    assert not any(each.any() for each in strips)
