@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import threading
-from collections.abc import Iterator
-from concurrent.futures import Executor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
+
+from sparkdl.compiled.subnormals import is_flushing, restore_mode, start_flushing
+
+T = TypeVar("T")
 
 THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS")  # read by the BLAS when it is loaded
 
@@ -56,6 +61,47 @@ def share_products(pool: Executor, threads: int) -> Iterator[None]:
 def get_product_helpers() -> tuple[Executor, int] | None:
     """Return the pool that shares this thread's matrix products and the thread count, or None if there is none."""
     return _thread_state.helpers
+
+
+def get_blas_substitutes() -> tuple[Executor, int] | None:
+    """Return a pool and the BLAS's thread count, for products that the BLAS lacks. None if it has one thread."""
+    return None if is_blas_single_threaded() else _create_blas_substitutes(os.getpid())
+
+
+@functools.cache
+def _create_blas_substitutes(pid: int) -> tuple[Executor, int]:
+    """Create one pool per process, because a forked child inherits a pool without its threads."""
+    libraries = _find_blas_libraries().info() if find_spec("threadpoolctl") else []
+    count = max((library["num_threads"] for library in libraries), default=os.cpu_count() or 1)
+    return ThreadPoolExecutor(count, "sparkdl-products"), count
+
+
+def run_in_parts(
+    function: Callable[[int, int], T], size: int, multiple: int, helpers: tuple[Executor, int], threads: int
+) -> list[T]:
+    """Cut range(size) at multiples, and call `function(start, stop)` for each part in one of at most `threads` threads.
+
+    The helpers treat subnormal numbers as the calling thread does.
+    """
+    pool, most = helpers
+    threads = min(threads, most)
+    cuts = sorted({size // multiple * i // threads * multiple for i in range(threads)})
+    flushes = is_flushing()
+
+    def run_part(start: int, stop: int) -> T:
+        mode = start_flushing() if flushes else None
+        try:
+            return function(start, stop)
+        finally:
+            restore_mode(mode)
+
+    own, *others = itertools.pairwise([*cuts, size])
+    futures = [pool.submit(run_part, *bounds) for bounds in others]
+    try:
+        first = function(*own)
+    finally:
+        wait(futures)
+    return [first, *(future.result() for future in futures)]
 
 
 @functools.cache

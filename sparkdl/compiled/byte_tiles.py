@@ -1,24 +1,29 @@
-"""LLVM intrinsics for int8 matrix multiplication tiles on AVX2 and AVX-512.
+"""LLVM intrinsics for int8 matrix multiplication tiles on AVX2 and AVX-512, with and without VNNI.
 
 pmaddubsw multiplies unsigned by signed bytes and adds adjacent products in 16 bits. The weights are scaled so that four
 such sums still fit 16 bits; pmaddwd then adds adjacent sums in 32 bits. This takes 9 instructions where float32 takes
-16, and reads a quarter of the bytes.
+16, and reads a quarter of the bytes. VNNI's vpdpbusd gives the same sums in 4 instructions.
+
+Machine code contains both versions, and a flag selects one at run time. vpdpbusd is inline assembly, so that portable
+code has it too.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable
 from typing import Any
 
-from sparkdl.compiled.emitter import VectorEmitter
+from sparkdl.compiled.emitter import BYTES, VectorEmitter
 from sparkdl.compiled.fingerprint import cpu_features
 
-COLUMNS, GROUP = 16, 16  # columns per tile, and products accumulated per iteration
+COLUMNS, GROUP = 16, 16  # columns per strip of weights, and products accumulated per iteration
 INSTRUCTIONS = {  # by register size in bytes
     32: ("llvm.x86.avx2.pmadd.ub.sw", "llvm.x86.avx2.pmadd.wd"),
     64: ("llvm.x86.avx512.pmaddubs.w.512", "llvm.x86.avx512.pmaddw.d.512"),
 }
+VNNI_ASSEMBLY = {32: ("{vex} vpdpbusd $3, $2, $0", "=x,0,x,x"), 64: ("vpdpbusd $3, $2, $0", "=v,0,v,v")}
 
 
 @functools.cache
@@ -27,27 +32,36 @@ def get_int8_register_bytes() -> int:
     return 64 if "avx512bw" in cpu_features() else 32 if "avx2" in cpu_features() else 0
 
 
-def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
-    """Build a numba intrinsic that computes one block of `rows` x 16 entries of an int8 matrix product.
+def has_vnni() -> bool:
+    """Return whether the processor has vpdpbusd for the registers that the tiles use."""
+    return {32: "avxvnni", 64: "avx512vnni"}.get(get_int8_register_bytes()) in cpu_features()
 
-    The intrinsic is called as tile(a, b, c, d, e, count) and computes:
 
-        Y[c0 + t ct + f] = (S[t, f] - zero[t] totals[f]) step[t] scale[f] + bias[f]
-        S[t, f] = sum_k A[a0 + t at + k] B[b0 + 64 (k // 4) + 4 f + k % 4], k < 16 count
+def build_int8_tile_intrinsic(rows: int, strips: int) -> Callable[..., None]:
+    """Build a numba intrinsic that computes `rows` rows and `strips` times 16 columns of an int8 matrix product.
 
-    a = (A, a0, at) holds unsigned bytes and b = (B, b0) signed bytes. c = (Y, c0, ct) is the output.
-    d = (step, zero, t0) holds the rows' quantization parameters, starting at t0. e = (E, f0, stride) holds scale,
-    totals and bias as three rows, starting at column f0. All arrays are 1-D.
+    The intrinsic is called as tile(a, b, c, d, e, count, is_vnni) and computes, for strip s and f < 16:
+
+        Y[c0 + t ct + s cs + f] = (S[t, s, f] - zero[t] totals[s cs + f]) step[t] scale[s cs + f] + bias[s cs + f]
+        S[t, s, f] = sum_k A[a0 + ag (k // 16) + 16 t + k % 16] B[b0 + s bs + 64 (k // 4) + 4 f + k % 4], k < 16 count
+
+    a = (A, a0, ag) holds unsigned bytes and b = (B, b0, bs, ahead) signed bytes, of which `count` cache lines from
+    `ahead` on are prefetched. c = (Y, c0, ct, cs) is the output. d = (step, zero, t0) holds the rows' quantization
+    parameters, starting at t0. e = (E, f0, stride) holds scale, totals and bias as three rows, starting at column f0.
+    All arrays are 1-D. Only a process with `has_vnni` may set `is_vnni`.
     """
+    from llvmlite import binding
     from numba import types
     from numba.extending import intrinsic
 
-    def infer_types(context: Any, a: Any, b: Any, c: Any, row_params: Any, column_params: Any, num_groups: Any) -> Any:
+    binding.initialize_native_asmparser()  # without it, inline assembly aborts the process
+
+    def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any, is_vnni: Any) -> Any:
         def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _TileEmitter(context, builder, signature, rows).emit_tile(*args)
+            _TileEmitter(context, builder, signature, rows, strips).emit_tile(*args)
             return context.get_dummy_value()
 
-        return types.void(a, b, c, row_params, column_params, num_groups), generate_ir
+        return types.void(a, b, c, d, e, count, is_vnni), generate_ir
 
     operation: Callable[..., None] = intrinsic(infer_types)
     return operation
@@ -56,84 +70,98 @@ def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
 class _TileEmitter(VectorEmitter):
     """Emits LLVM IR that computes one tile, a small block of the output, of an int8 matrix product.
 
-    In the methods, `t` indexes the tile's rows and `q` the SIMD registers that hold its 16 columns.
+    In the methods, `t` indexes the tile's rows, `s` its strips, and `f` is the first column of a register in a strip.
     """
 
-    def __init__(self, context: Any, builder: Any, signature: Any, rows: int) -> None:
+    def __init__(self, context: Any, builder: Any, signature: Any, rows: int, strips: int) -> None:
         from numba import types
+        from numba.core import cgutils
 
         self.register_bytes = get_int8_register_bytes() or 32
         super().__init__(context, builder, types.float32, nbytes=self.register_bytes)  # one lane per 32-bit sum
         self.signature = signature
         self.rows = rows
         self.instructions = INSTRUCTIONS.get(get_int8_register_bytes())
-        self.parts = COLUMNS // self.lanes
+        self.parts = list(itertools.product(range(strips), range(0, COLUMNS, self.lanes)))
         self.bytes_of, self.shorts_of, self.ints_of = (
             self.ir.VectorType(self.ir.IntType(8 * size), self.register_bytes // size) for size in (1, 2, 4)
         )
+        places = [(t, s, f) for t in range(rows) for s, f in self.parts]
+        self.sums = {place: cgutils.alloca_once_value(builder, self.ints_of(None)) for place in places}
 
-    def emit_tile(self, a: Any, b: Any, c: Any, row_params: Any, column_params: Any, num_groups: Any) -> None:
-        """Emit the multiply-add loop, which keeps all accumulators in registers."""
+    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, e: Any, num_groups: Any, is_vnni: Any) -> None:
+        """Emit the multiply-add loop, which keeps all accumulators in registers, and the stores of the results."""
         from numba.core import cgutils
 
-        builder, ir = self.builder, self.ir
-        (pa, a0, at), (pb, b0) = self._unpack_operand(0, a), self._unpack_operand(1, b)
-        places = [(t, q) for t in range(self.rows) for q in range(self.parts)]
-        sums = {place: cgutils.alloca_once(builder, self.ints_of) for place in places}
-        for place in sums.values():
-            builder.store(ir.Constant(self.ints_of, [0] * self.ints_of.count), place)
+        advance = self.advance_pointer
+        a, b, (pc, c0, ct, cs), d, e = (self._unpack_operand(i, value) for i, value in enumerate((a, b, c, d, e)))
+        targets = {(t, s, f): advance(advance(advance(advance(pc, c0), t, ct), s, cs), f) for t, s, f in self.sums}
+        for target in targets.values():
+            self.prefetch(target, cache_level=2)
+        with self.builder.if_else(cgutils.as_bool_bit(self.builder, is_vnni)) as (vnni, portable):
+            with vnni:
+                self._emit_loop(a, b, num_groups, self._add_with_vnni if self.instructions else self._add_products, 4)
+            with portable:
+                self._emit_loop(a, b, num_groups, self._add_products, GROUP)
+        self._dequantize(targets, d, e, cs)
+
+    def _emit_loop(self, a: Any, b: Any, num_groups: Any, add_products: Callable[..., Any], terms: int) -> None:
+        """Emit the loop over the groups. `add_products` takes `terms` terms of a group at a time."""
+        from numba.core import cgutils
+
+        builder, advance = self.builder, self.advance_pointer
+        pa, a0, ag = a
+        pb, b0, bs, ahead = b
         with cgutils.for_range(builder, num_groups) as group:
-            fours = [self._emit_element_offset(a0, group.index, GROUP, k) for k in range(0, GROUP, 4)]
-            factors = [
-                [
-                    self._emit_load(
-                        pb,
-                        self._emit_element_offset(b0, group.index, GROUP * COLUMNS, COLUMNS * k + here),
-                        self.ints_of,
-                    )
-                    for k in range(0, GROUP, 4)
-                ]
-                for here in range(0, 4 * COLUMNS, self.register_bytes)
-            ]
-            for t in range(self.rows):
-                row = builder.mul(self.index(t), at)
-                xs = [
-                    self.broadcast_scalar(self._emit_load(pa, builder.add(place, row), self.int32)) for place in fours
-                ]
-                for q, others in enumerate(factors):
-                    self._add_products(sums[t, q], xs, others)
-        self._dequantize(sums, c, row_params, column_params)
+            self.prefetch(advance(advance(pb, ahead), group.index, BYTES), cache_level=2)
+            left = advance(advance(pa, a0), group.index, ag)
+            right = advance(advance(pb, b0), group.index, GROUP * COLUMNS)
+            for first in range(0, GROUP, terms):
+                fours = range(first, first + terms, 4)
+                weights = {
+                    (s, f): [self._emit_load(advance(right, s, bs), COLUMNS * k + 4 * f, self.ints_of) for k in fours]
+                    for s, f in self.parts
+                }
+                for t in range(self.rows):
+                    inputs = [self.broadcast_scalar(self._emit_load(left, GROUP * t + k, self.int32)) for k in fours]
+                    for s, f in self.parts:
+                        total = self.sums[t, s, f]
+                        builder.store(add_products(builder.load(total), inputs, weights[s, f]), total)
 
-    def _dequantize(self, sums: dict[tuple[int, int], Any], out: Any, row_params: Any, column_params: Any) -> None:
+    def _dequantize(self, targets: dict[Any, Any], row_params: Any, column_params: Any, strip_stride: Any) -> None:
         """Dequantize the integer accumulators, add the bias and store the results."""
-        (pc, c0, ct), (steps, zeros, t0), (pe, f0, line) = (
-            self._unpack_operand(place, value) for place, value in ((2, out), (3, row_params), (4, column_params))
-        )
-        builder, number = self.builder, self.context.get_value_type(self.signature.args[2][0].dtype)
-        numbers_of = self.ir.VectorType(number, self.lanes)
-        for (t, q), place in sums.items():
-            f, row = self.index(q * self.lanes), builder.add(t0, self.index(t))
-            step, zero = (self.broadcast_scalar(self._emit_load(each, row, number)) for each in (steps, zeros))
-            scale, total, bias = (
-                self._emit_load(pe, builder.add(builder.add(f0, f), builder.mul(line, self.index(i))), numbers_of)
+        builder, advance = self.builder, self.advance_pointer
+        steps, zeros, t0 = row_params
+        pe, f0, line = column_params
+        numbers_of = self.ir.VectorType(pe.type.pointee, self.lanes)
+        columns = {
+            (s, f): [
+                self._emit_load(advance(advance(advance(pe, f0), s, strip_stride), i, line), f, numbers_of)
                 for i in range(3)
-            )
-            output = builder.sitofp(builder.load(place), numbers_of)
+            ]
+            for s, f in self.parts
+        }
+        for (t, s, f), target in targets.items():
+            step, zero = (self.broadcast_scalar(builder.load(advance(advance(each, t0), t))) for each in (steps, zeros))
+            scale, total, bias = columns[s, f]
+            output = builder.sitofp(builder.load(self.sums[t, s, f]), numbers_of)
             output = builder.fsub(output, builder.fmul(zero, total))
-            output = builder.fadd(builder.fmul(output, builder.fmul(step, scale)), bias)
-            where = builder.gep(pc, [builder.add(builder.add(c0, builder.mul(self.index(t), ct)), f)])
-            builder.store(output, builder.bitcast(where, numbers_of.as_pointer()), align=1)
+            self.store_vector(target, builder.fadd(builder.fmul(output, builder.fmul(step, scale)), bias))
 
-    def _add_products(self, accumulator: Any, inputs: list[Any], weights: list[Any]) -> None:
-        """Emit IR that multiplies a group of int8 operands and adds the products to one accumulator."""
+    def _add_products(self, total: Any, inputs: list[Any], weights: list[Any]) -> Any:
+        """Emit IR that multiplies a group of int8 operands and adds the products to `total`."""
         builder = self.builder
         pairs = [
             self._multiply_add_pairs(0, self.shorts_of, *(builder.bitcast(v, self.bytes_of) for v in operands))
             for operands in zip(inputs, weights, strict=True)
         ]
         ones = self.ir.Constant(self.shorts_of, [1] * self.shorts_of.count)
-        group = self._multiply_add_pairs(1, self.ints_of, functools.reduce(builder.add, pairs), ones)
-        builder.store(builder.add(builder.load(accumulator), group), accumulator)
+        return builder.add(total, self._multiply_add_pairs(1, self.ints_of, functools.reduce(builder.add, pairs), ones))
+
+    def _add_with_vnni(self, total: Any, inputs: list[Any], weights: list[Any]) -> Any:
+        kind = self.ir.FunctionType(self.ints_of, [self.ints_of] * 3)
+        # The side effect keeps LLVM from moving the instruction out of its branch.
+        return self.builder.asm(kind, *VNNI_ASSEMBLY[self.register_bytes], [total, *inputs, *weights], side_effect=True)
 
     def _multiply_add_pairs(self, instruction_index: int, result_type: Any, a: Any, b: Any) -> Any:
         """Emit a[2i] b[2i] + a[2i + 1] b[2i + 1], as one instruction if available and as portable IR otherwise."""
@@ -155,12 +183,6 @@ class _TileEmitter(VectorEmitter):
             for kind, member in zip(kinds, members, strict=True)
         ]
 
-    def _emit_element_offset(self, start: Any, count: Any, step: int, extra_offset: int) -> Any:
-        return self.builder.add(
-            start, self.builder.add(self.builder.mul(count, self.index(step)), self.index(extra_offset))
-        )
-
-    def _emit_load(self, pointer: Any, offset: Any, llvm_type: Any) -> Any:
-        return self.builder.load(
-            self.builder.bitcast(self.builder.gep(pointer, [offset]), llvm_type.as_pointer()), align=1
-        )
+    def _emit_load(self, pointer: Any, offset: int, llvm_type: Any) -> Any:
+        address = self.builder.bitcast(self.advance_pointer(pointer, offset), llvm_type.as_pointer())
+        return self.builder.load(address, align=1)

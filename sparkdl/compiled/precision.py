@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import logging
 import os
 import sys
 import threading
@@ -14,10 +15,13 @@ from typing import Literal
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled.dispatch import are_kernels_enabled
+from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.fingerprint import cpu_features
+from sparkdl.compiled.jit import KernelError
 from sparkdl.compiled.subnormals import restore_mode, start_flushing
 from sparkdl.errors import InvalidValueError
+
+log = logging.getLogger(__name__)
 
 Precision = Literal["float32", "bfloat16", "auto"]
 PRECISIONS: tuple[Precision, ...] = ("float32", "bfloat16")
@@ -78,7 +82,7 @@ def get_amx_mode() -> AmxMode:
         return "off"
     if _amx_setting == "emulate":
         return "emulated"
-    return "native" if _request_tiles() else "off"
+    return "native" if _request_tiles() and _verify_tiles() else "off"
 
 
 @functools.cache
@@ -87,6 +91,19 @@ def _request_tiles() -> bool:
     if sys.platform != "linux" or not cpu_features() >= AMX_FEATURES:
         return False
     return bool(ctypes.CDLL(None).syscall(*map(ctypes.c_long, REQUEST_TILES)) == 0)
+
+
+@functools.cache
+def _verify_tiles() -> bool:
+    """Return whether a product on the tiles has the bits of its emulation. Warn if it does not."""
+    try:
+        is_exact: bool = import_kernels("sparkdl.ops.fast.matmul").matches_amx_emulation()
+    except KernelError as error:
+        abandon_kernels(error)
+        return False
+    if not is_exact:
+        log.warning("AMX gave wrong products on this host, so it is not used. Set SPARKDL_AMX=0 to skip this check.")
+    return is_exact
 
 
 def uses_amx(dtype: np.dtype[np.generic]) -> bool:

@@ -218,8 +218,8 @@ def divide_vectors(emitter: _IntrinsicCallEmitter, a: Any, b: Any) -> Any:
 
 @_returns_vector
 def round_vector(emitter: _IntrinsicCallEmitter, vector: Any) -> Any:
-    """Round the elements of a float32 SIMD vector to the nearest whole numbers."""
-    return emitter._call_llvm_intrinsic(f"llvm.rint.v{emitter.lanes}f32", emitter.vector, [vector])
+    """Round the elements of a SIMD vector to the nearest whole numbers."""
+    return emitter._call_llvm_intrinsic(f"llvm.rint.v{emitter.lanes}f{8 * emitter.bytes}", emitter.vector, [vector])
 
 
 @_returns_vector

@@ -22,10 +22,13 @@ BLOCK_ELEMENTS = 1 << 16  # scores in one block
 
 
 @dispatch_to("sparkdl.ops.fast.attention")
-def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Array:
+def attention(
+    q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array, *, for_backward: bool = True
+) -> Array:
     """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d).
 
-    Return the attention probabilities (N, h, T, S) of the T queries over the S keys.
+    Return the attention probabilities (N, h, T, S) of the T queries over the S keys. Without `for_backward`, the
+    result may be empty.
     """
     P = allocate_aligned((*q.shape[:3], k.shape[2]), q.dtype)
     d = q.shape[3]

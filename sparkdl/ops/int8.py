@@ -6,13 +6,14 @@ arXiv:1712.05877). Integer sums are exact, so they are the same on every CPU.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP
 from sparkdl.ops.matmul import matmul
@@ -27,21 +28,25 @@ ROUNDING_MARGIN = 4  # rounding can add this much to a sum of eight weights
 class Int8Matrix:
     """A weight matrix W (K, M) quantized to integers w, with W[k, m] ~ scale[m] w[k, m].
 
+    The filters (kh, kw, C, M) of a convolution count as a matrix of K = kh kw C rows.
+
     Attributes:
         strips: w as bytes in the kernel's layout (ceil(M / 16), K / 4, 16, 4), with K and M zero-padded.
         scale: Per-column scales (M,).
         totals: Column sums of w (M,).
-        shape: The unpadded shape (K, M).
+        shape: The unpadded shape: (K, M), or that of the filters.
     """
 
     strips: Array
     scale: Array
     totals: Array
-    shape: tuple[int, int]
+    shape: Shape
 
     @classmethod
     def quantize(cls, W: Array) -> Self:
         """Quantize float weights W (K, M), keeping |w| <= 127 and the kernel's partial sums within 16 bits."""
+        shape = W.shape
+        W = W.reshape(math.prod(shape[:-1]), shape[-1])
         scale = np.maximum(
             np.abs(W).max(axis=0, initial=0) / LARGEST, _compute_accumulator_bounds(W) / (LARGEST_SUM - ROUNDING_MARGIN)
         )
@@ -49,7 +54,7 @@ class Int8Matrix:
         squares = np.einsum("km,km->m", w, w)
         # Refit the scale to the rounded weights by least squares.
         scale = np.where(squares > 0, np.einsum("km,km->m", W, w) / np.maximum(squares, 1), 1).astype(W.dtype)
-        return cls.from_quantized(w.astype(np.int8), scale)
+        return cls.from_quantized(w.astype(np.int8).reshape(shape), scale)
 
     @classmethod
     def from_quantized(cls, w: Array, scale: Array) -> Self:
@@ -57,18 +62,20 @@ class Int8Matrix:
 
         Weights from older models are requantized if they would overflow the kernel's 16-bit accumulators.
         """
+        shape = w.shape
+        w = w.reshape(math.prod(shape[:-1]), shape[-1])
         if (_compute_accumulator_bounds(w.astype(scale.dtype)) > LARGEST_SUM).any():
-            return cls.quantize(w * scale)
+            return cls.quantize(w.reshape(shape) * scale)
         strips = _pad_to_tiles(w).reshape(-1, 4, -(-w.shape[1] // COLUMNS), COLUMNS).transpose(2, 0, 3, 1)
         totals = w.sum(axis=0, dtype=np.int64).astype(scale.dtype)
-        return cls(np.ascontiguousarray(strips).view(np.uint8), scale, totals, (w.shape[0], w.shape[1]))
+        return cls(np.ascontiguousarray(strips).view(np.uint8), scale, totals, shape)
 
     @property
     def unpacked_weights(self) -> Array:
-        """The unpacked int8 weights (K, M)."""
-        rows, columns = self.shape
+        """The unpacked int8 weights, in `shape`."""
         w = self.strips.view(np.int8).transpose(1, 3, 0, 2)
-        return w.reshape(-1, len(self.strips) * COLUMNS)[:rows, :columns]
+        padded = w.reshape(-1, len(self.strips) * COLUMNS)
+        return padded[: math.prod(self.shape[:-1]), : self.shape[-1]].reshape(self.shape)
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -78,13 +85,17 @@ class Int8Matrix:
     @property
     def size(self) -> int:
         """The number of weights, K * M."""
-        return self.shape[0] * self.shape[1]
+        return math.prod(self.shape)
+
+    def __mul__(self, factors: Array) -> Int8Matrix:
+        """Multiply each column by one of the factors (M,), without rounding the weights again."""
+        return replace(self, scale=(self.scale * factors).astype(self.dtype))
 
     def __len__(self) -> int:
         return self.shape[0]
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
-        """Dequantize to a float matrix (K, M)."""
+        """Dequantize to floats."""
         W: Array = self.unpacked_weights * self.scale
         return W if dtype is None else W.astype(dtype, copy=False)
 
@@ -95,20 +106,24 @@ def apply_linear(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> 
 
 
 @dispatch_to("sparkdl.ops.fast.int8")
-def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Array:
+def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Array | None = None) -> Array:
     """Compute x @ W + bias (R, M) for x (R, K) and int8 weights W (K, M), quantizing x row by row.
 
     Each row becomes the integers q = rint(rate x) + zero in [0, 127], and
 
         y[m] = step scale[m] (sum_k q[k] w[k, m] - zero sum_k w[k, m]) + bias[m]
 
-    A row with entries that are not finite gives NaN.
+    A row with entries that are not finite gives NaN. `out` must be contiguous and have the dtype of x.
     """
     rate, zero, step = (each[:, None] for each in _compute_quantization_params(x))
     with np.errstate(invalid="ignore"):
         q = np.rint(x * rate) + zero
-        y = (q @ W.unpacked_weights.astype(x.dtype) - zero * W.totals) * (step * W.scale)
-    return np.asarray(y if bias is None else y + bias, x.dtype)
+        y = (q @ W.unpacked_weights.reshape(x.shape[1], W.shape[-1]).astype(x.dtype) - zero * W.totals) * (
+            step * W.scale
+        )
+    out = np.empty(y.shape, x.dtype) if out is None else out
+    out[...] = y if bias is None else y + bias
+    return out
 
 
 def _compute_quantization_params(x: Array) -> tuple[Array, Array, Array]:

@@ -147,19 +147,29 @@ def _convolve(
     """
     c, f = x.shape[3], len(b)
     y = allocate_aligned((len(x), *out_size, f), b.dtype)
-    planes, win = _TileBuffers(y.shape, tile_size, b.dtype, (c, f)), Window((3, 3), pads=pads)
-    tile_blocks = list(planes.iter_tile_blocks())
-    whole = filters(slice(0, f)) if len(tile_blocks) > 1 else None
-    for block, tiles in tile_blocks:
-        V, M = planes.get_buffer_views(tiles)
-        transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], tile_size)
+    is_single_block = len(list(_TileBuffers(y.shape, tile_size, b.dtype, (c, f)).iter_tile_blocks())) <= 1
+    whole = None if is_single_block else filters(slice(0, f))
+
+    def multiply(V: Array, M: Array) -> None:
         if whole is not None:
             matmul(V, whole, M)
         else:  # with a single block U is used once, so compute it in chunks
-            for part in _iter_channel_chunks(f, len(V) * c, tiles):
+            for part in _iter_channel_chunks(f, len(V) * c, V.shape[1]):
                 matmul(V, filters(part), M[:, :, part])
-        transform_outputs(planes.buffers[1], _view_output_block(y, block, tile_size), b, tile_size)
+
+    convolve_tiles(x, multiply, pads, b, tile_size, y)
     return y
+
+
+def convolve_tiles(
+    x: Array, multiply: Callable[[Array, Array], None], pads: Pads, b: Array, tile_size: int, y: Array
+) -> None:
+    """Write a Winograd convolution to y. `multiply(V, M)` writes the products of a block's transformed tiles to M."""
+    planes, win = _TileBuffers(y.shape, tile_size, b.dtype, (x.shape[3], len(b))), Window((3, 3), pads=pads)
+    for block, tiles in planes.iter_tile_blocks():
+        transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], tile_size)
+        multiply(*planes.get_buffer_views(tiles))
+        transform_outputs(planes.buffers[1], _view_output_block(y, block, tile_size), b, tile_size)
 
 
 def _iter_channel_chunks(channels: int, elements: int, tiles: int) -> Iterator[slice]:

@@ -28,7 +28,7 @@ from sparkdl.compiled import (
     subroutine,
 )
 from sparkdl.compiled.emitter import BYTES
-from sparkdl.compiled.precision import uses_amx
+from sparkdl.compiled.precision import uses_amx, uses_bfloat16
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -40,24 +40,28 @@ from sparkdl.compiled.simd import (
     select_if_greater,
     store_vector,
 )
-from sparkdl.ops.fast.blocking import transpose_square
+from sparkdl.ops.fast.blocking import choose_block_size, copy_transposed, transpose_square
 from sparkdl.ops.fast.elementary import _exp_of_vector, _reciprocal_of_vector
 from sparkdl.ops.fast.matmul import get_matmul_workspace, multiply_matrices
-from sparkdl.ops.fast.products import QUEUE_ELEMENTS, clear_prefetch_queue, multiply_in_tiles
+from sparkdl.ops.fast.products import AVX512, MAX_TERMS, QUEUE_ELEMENTS, clear_prefetch_queue, multiply_in_tiles
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
 LANES = BYTES // 4
 MAX_UNBLOCKED = 64  # tokens and head size; a multiple of LANES
+# Heads of up to half the width of a tile do not repay packing. They attend with MAX_UNBLOCKED queries at a time.
+MAX_NARROW_HEAD = 32 if AVX512 else 0
 MIN_AMX_WORK = 64 * 64 * 32  # multiply-adds per head, which take 16 tile products and the packing of 12 tiles
 MAX_CAUSAL_BLOCKS = 8  # more would repeat the packing of keys and values too often
 
 
-def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Any:
+def attention(
+    q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array, *, for_backward: bool = True
+) -> Any:
     """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d)."""
     if not _are_heads_supported((q, out), (k, v)):
         return NotImplemented
     n, heads, keys, d = k.shape
-    transposed = allocate_aligned((n, heads, keys, q.shape[2]), q.dtype)
+    transposed = allocate_aligned((n * for_backward, heads, keys, q.shape[2]), q.dtype)
     visible = np.ones((n, keys), np.uint8)
     if keep is not None:
         visible[...] = keep
@@ -67,6 +71,8 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
     attend = get_entry_point(_compute_attention, q.dtype)
     scratch = scores, zeros, get_matmul_workspace(q.dtype)
     blocking = _choose_block_size(q, k, causal), _uses_blocked_product(q, k)
+    if d <= MAX_NARROW_HEAD and not uses_bfloat16(q.dtype):
+        blocking = MAX_UNBLOCKED, False
     attend(q, k, v, visible, limits, *blocking, 1 / math.sqrt(d), transposed, out, *scratch)
     return transposed.swapaxes(2, 3)
 
@@ -183,9 +189,10 @@ def _compute_attention(
     q: Strided4, k: Strided4, v: Strided4, visible: Byte2, limits: Real1, block: int, blocked: int, scale: Real,
     P: Real4, out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
-    n, heads, keys, queries = P.shape
-    d = q.shape[3]
-    S = (get_pointer(scores), scores.shape[1])
+    """Write the attention's result to `out`, and its transposed probabilities to P unless that is empty."""
+    _, heads, keys, queries = P.shape
+    n, d = len(q), q.shape[3]
+    S = (get_pointer(scores), scores.shape[1] if blocked else min(scores.shape[1], block + LANES))
     no_bias = get_pointer(zeros)
     work = get_pointer(workspace)
     for s in range(n):
@@ -200,22 +207,44 @@ def _compute_attention(
             mask = get_pointer(visible) + s * keys
             for first in range(0, queries, block):
                 count = min(block, queries - first)
-                seen = min(first + block, keys)
-                part = (S[0] + first, S[1])
-                _score_pairs(key, _skip_rows(query, first), part, seen, count, d, blocked, no_bias, work)
+                seen = min(first + block, keys) if limits[0] == 0 else keys
+                _score_pairs(key, _skip_rows(query, first), S, seen, count, d, blocked, no_bias, work)
                 _prefetch_next_head(value, keys, d)
                 _prefetch_next_head(y, queries, d)
                 for t in range(first, first + count, LANES):
                     limit = load_vector(get_pointer(limits) + t)
-                    factor = _exponentiate_columns((S[0] + t, S[1]), seen, mask, limit, scale, (p + t, queries))
+                    columns = S[0] + (t - first)
+                    # Without probabilities to store, each turn prefetches another cache line of the next head.
+                    line, turn = divmod(t // LANES, 3)
+                    source = (key, value, query)[turn]
+                    upcoming = (p + t, queries) if len(P) else (source[0] + (d + line * LANES), source[1])
+                    factor = _exponentiate_columns((columns, S[1]), seen, mask, limit, scale, upcoming)
                     for j in range(seen):
-                        probabilities = load_vector(S[0] + (j * S[1] + t)) * factor
-                        store_vector(S[0] + (j * S[1] + t), probabilities)
-                        store_vector(p + (j * queries + t), probabilities, queries - t)
-                for j in range(seen, keys):
+                        probabilities = load_vector(columns + j * S[1]) * factor
+                        store_vector(columns + j * S[1], probabilities)
+                        if len(P):
+                            store_vector(p + (j * queries + t), probabilities, queries - t)
+                for j in range(seen, keys if len(P) else 0):
                     for t in range(first, first + count, LANES):
                         store_vector(p + (j * queries + t), fill_vector(P, 0), queries - t)
-                _mix_rows((part[0], 1, S[1]), value, _skip_rows(y, first), count, seen, d, blocked, no_bias, work)
+                if blocked or seen <= MAX_UNBLOCKED:
+                    _mix_rows((S[0], 1, S[1]), value, _skip_rows(y, first), count, seen, d, blocked, no_bias, work)
+                else:
+                    _mix_transposed(S, value, _skip_rows(y, first), count, seen, d, no_bias, work)
+
+
+@inline
+def _mix_transposed(P: Any, v: Any, out: Any, queries: int, keys: int, d: int, zeros: Any, workspace: Any) -> None:
+    """Compute out = P.T @ v as (v.T @ P).T, whose tiles read P (keys, padded queries) as it is stored."""
+    width = -(-queries // LANES) * LANES
+    result = (workspace + QUEUE_ELEMENTS, width)
+    terms = choose_block_size(keys, MAX_TERMS, LANES)  # sums in the order of `multiply_matrices`
+    clear_prefetch_queue(workspace)
+    for j in range(0, keys, terms):
+        left, right = (v[0] + j * v[1], 1, 0, v[1]), (P[0] + j * P[1], 0, P[1])
+        addend = result if j else (zeros, 0)
+        multiply_in_tiles(left, right, result, addend, 1, min(terms, keys - j), d, width, workspace)
+    copy_transposed(result[0], width, queries, d, out[0], out[1])
 
 
 @inline

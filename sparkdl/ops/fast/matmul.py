@@ -8,10 +8,9 @@ Each output row is bitwise independent of the number of rows.
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections.abc import Callable
-from concurrent.futures import Executor, wait
+from concurrent.futures import Executor
 from typing import Any
 
 import numpy as np
@@ -29,13 +28,12 @@ from sparkdl.compiled import (
     subroutine,
     supports_dtypes,
 )
-from sparkdl.compiled.blas import get_product_helpers, is_batch_invariant, is_blas_single_threaded
+from sparkdl.compiled.blas import get_product_helpers, is_batch_invariant, is_blas_single_threaded, run_in_parts
 from sparkdl.compiled.dispatch import import_kernels
 from sparkdl.compiled.fingerprint import cpu_features, cpu_name
 from sparkdl.compiled.kernels import get_subroutine_address
 from sparkdl.compiled.precision import Precision, get_amx_mode, use_precision, uses_amx, uses_bfloat16
 from sparkdl.compiled.simd import call_by_address, count_lanes, get_pointer, load_vector, store_vector
-from sparkdl.compiled.subnormals import is_flushing
 from sparkdl.ops.fast.bfloat16 import multiply_in_bfloat16
 from sparkdl.ops.fast.blocking import (
     BLOCK_ELEMENTS,
@@ -116,6 +114,16 @@ def _create_workspace(dtype: np.dtype[Any]) -> Array:
     return workspace
 
 
+def matches_amx_emulation() -> bool:
+    """Return whether the tiles compute a product as their emulation does. Only a process with AMX may call this."""
+    a, b = np.random.default_rng(0).standard_normal((2, 1, 70, 70), np.float32)
+    products = np.ones((2, *a.shape), a.dtype)
+    for c, is_native in zip(products, (False, True), strict=True):
+        workspace = import_kernels(AMX_KERNELS).create_workspace(is_native)
+        get_entry_point(_multiply_batches, a.dtype)(a, b, c, c, workspace, False)
+    return np.array_equal(*products)
+
+
 def pack_for_amx(b: Array) -> Array:
     """Round a matrix to tiles. As a right operand of `multiply_matrices`, the result has the strides `PREPACKED`."""
     packed: Array = import_kernels(AMX_KERNELS).pack_right_operand(b, get_matmul_workspace(b.dtype))
@@ -160,26 +168,16 @@ def _multiply_in_threads(
 ) -> bool:
     """Divide c = a @ b + addends among threads: by matrices if there are enough, or else along the longer side of c."""
     precision: Precision = "bfloat16" if uses_bfloat16(a.dtype) else "float32"
-    flushes = is_flushing()
     axis = 0 if len(c) >= threads else 1 if c.shape[1] > c.shape[2] else 2
-    multiple = PART_MULTIPLE if axis else 1
-    units = c.shape[axis] // multiple
-    cuts = sorted({units * i // threads * multiple for i in range(threads)})
 
     def multiply_part(start: int, stop: int) -> bool:
         stack, rows, cols = (slice(start, stop) if i == axis else slice(None) for i in range(3))
         part = stack, rows, cols
-        with use_precision(precision, flushes=flushes):
+        with use_precision(precision):
             workspace = get_matmul_workspace(a.dtype)
             return multiply(a[stack, rows], b[stack, :, cols], c[part], addends[part], workspace, False)
 
-    own, *others = itertools.pairwise([*cuts, c.shape[axis]])
-    futures = [pool.submit(multiply_part, *bounds) for bounds in others]
-    try:
-        done = multiply_part(*own)
-    finally:
-        wait(futures)
-    return done and all(future.result() for future in futures)  # all parts have the same strides
+    return all(run_in_parts(multiply_part, c.shape[axis], PART_MULTIPLE if axis else 1, (pool, threads), threads))
 
 
 @inline

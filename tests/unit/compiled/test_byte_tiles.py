@@ -17,21 +17,26 @@ from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsi
 def test_tile_matches_integer_matmul(instructions: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not instructions:
         monkeypatch.setattr(byte_tiles, "INSTRUCTIONS", {})
-    tile: Any = build_int8_tile_intrinsic(2)
+    tile: Any = build_int8_tile_intrinsic(2, 2)
 
     @numba.njit
-    def run(a: Any, b: Any, c: Any, step: Any, zero: Any, columns: Any, count: int) -> None:
-        tile((a, 0, GROUP * count), (b, 0), (c, 3, 20), (step, zero, 1), (columns, 0, 16), count)
+    def run(a: Any, b: Any, c: Any, step: Any, zero: Any, columns: Any, count: int, is_vnni: bool) -> None:
+        right = (b, 0, count * GROUP * COLUMNS, 0)
+        tile((a, 0, 2 * GROUP), right, (c, 3, 40, COLUMNS), (step, zero, 1), (columns, 0, 32), count, is_vnni)
 
     rng, groups = np.random.default_rng(1), 5
     a = rng.integers(0, 128, (2, groups * GROUP))
-    b = rng.integers(-32, 33, (groups * GROUP, COLUMNS))
-    strip = b.astype(np.int8).reshape(-1, 4, COLUMNS).transpose(0, 2, 1).copy().view(np.uint8).ravel()
-    step, zero, columns = np.array([9, 2, 0.5]), np.array([9, 3, 7.0]), rng.integers(1, 9, (3, COLUMNS)) / 2
-    c = np.full(3 + 2 * 20, -1.0)
-    run(a.astype(np.uint8).ravel(), strip, c, step, zero, columns.ravel(), groups)
+    b = rng.integers(-32, 33, (groups * GROUP, 2 * COLUMNS))
+    strips = b.astype(np.int8).reshape(-1, 4, 2, COLUMNS).transpose(2, 0, 3, 1).copy().view(np.uint8).ravel()
+    interleaved = a.astype(np.uint8).reshape(2, groups, GROUP).swapaxes(0, 1).ravel()
+    step, zero, columns = np.array([9, 2, 0.5]), np.array([9, 3, 7.0]), rng.integers(1, 9, (3, 2 * COLUMNS)) / 2
     scale, totals, bias = columns
     expected = (a @ b - zero[1:, None] * totals) * step[1:, None] * scale + bias
-    np.testing.assert_array_equal(c[3:].reshape(2, 20)[:, :COLUMNS], expected)
-    assert (c[:3] == -1).all()
-    assert (c[3:].reshape(2, 20)[:, COLUMNS:] == -1).all()
+    for is_vnni in {False, byte_tiles.has_vnni()}:
+        c = np.full(3 + 2 * 40, -1.0)
+        run(interleaved, strips, c, step, zero, columns.ravel(), groups, is_vnni)
+        np.testing.assert_array_equal(c[3:].reshape(2, 40)[:, :32], expected)
+        assert (c[:3] == -1).all()
+        assert (c[3:].reshape(2, 40)[:, 32:] == -1).all()
+    if instructions and byte_tiles.get_int8_register_bytes():
+        assert "vpdpbusd" in run.inspect_asm(run.signatures[0])

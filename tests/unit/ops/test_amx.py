@@ -22,6 +22,7 @@ from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.fast import amx
 from sparkdl.ops.fast import amx_conv as conv_kernels
+from sparkdl.ops.fast.matmul import get_matmul_workspace
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.ops.window import Window
@@ -213,6 +214,19 @@ def test_a_processor_that_only_claims_amx_falls_back(monkeypatch):
         pytest.skip("not applicable: the processor has AMX")
     monkeypatch.setattr(precision, "cpu_features", lambda: precision.AMX_FEATURES)
     assert not precision._request_tiles.__wrapped__()
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+def test_tiles_are_used_only_if_they_match_their_emulation(is_exact, monkeypatch, caplog):
+    with use_compiled_kernels(True):
+        emulated = amx.create_workspace(False)
+        native = emulated if is_exact else get_matmul_workspace(np.dtype("f4"))
+        monkeypatch.setattr(amx, "create_workspace", lambda is_native: native if is_native else emulated)
+        monkeypatch.setattr(precision, "_request_tiles", lambda: True)
+        monkeypatch.setattr(precision, "_verify_tiles", precision._verify_tiles.__wrapped__)
+        with use_amx("auto"):
+            assert get_amx_mode() == ("native" if is_exact else "off")
+    assert ("AMX" in caplog.text) != is_exact
 
 
 def test_an_unknown_setting_is_refused():

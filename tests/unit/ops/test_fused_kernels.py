@@ -100,6 +100,9 @@ def test_attention_matches_numpy(queries, keys, width, causal):
         out, *grads = map(np.empty_like, (q, q, k, v))
         P = attention(q, k, v, keep, causal, out)
         attention_grad(q, k, v, P, dy, *grads, causal=causal)
+        inferred = np.empty_like(q)
+        attention(q, k, v, keep, causal, inferred, for_backward=False)
+        np.testing.assert_array_equal(inferred, out)
         return P, out, *grads
 
     assert_kernels_match_numpy(compute)

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
 import pytest
+from threadpoolctl import threadpool_limits
 
 from sparkdl._typing import Array
-from sparkdl.compiled import use_compiled_kernels
+from sparkdl.compiled import blas, use_compiled_kernels
+from sparkdl.compiled.byte_tiles import get_int8_register_bytes
+from sparkdl.ops.conv import conv2d
 from sparkdl.ops.fast import int8 as fast
 from sparkdl.ops.int8 import Int8Matrix, matmul_int8
+from sparkdl.ops.int8_conv import conv2d_int8
+from sparkdl.ops.window import Window
 
-SHAPES = [(1, 8, 16), (2, 3, 1), (5, 17, 33), (121, 64, 16), (130, 259, 47), (7, 1000, 300)]
+SHAPES = [(1, 8, 16), (2, 3, 1), (5, 17, 33), (121, 64, 16), (130, 259, 47), (7, 1000, 300), (300, 20, 48)]
+needs_kernel = pytest.mark.skipif(not get_int8_register_bytes(), reason="needs AVX2")
 
 
 @pytest.fixture(params=[True, False], ids=["compiled", "numpy"], autouse=True)
-def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
-    monkeypatch.setattr(fast, "is_blas_single_threaded", lambda: True)
+def kernels(request: pytest.FixtureRequest) -> Iterator[bool]:
     with use_compiled_kernels(request.param):
         yield request.param
 
@@ -103,3 +109,67 @@ def test_compiled_result_is_bitwise_identical_to_numpy(kernels: bool) -> None:
     with use_compiled_kernels(not kernels):
         other = matmul_int8(x, matrix)
     np.testing.assert_array_equal(matmul_int8(x, matrix), other)
+
+
+class CountingPool(ThreadPoolExecutor):
+    submitted = 0
+
+    def submit(self, *args: Any) -> Any:
+        self.submitted += 1
+        return super().submit(*args)
+
+
+@needs_kernel
+@pytest.mark.parametrize("rows", [5, 301])
+def test_threads_share_a_product_without_changing_it(rows: int, kernels: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    x, matrix, bias = drawn(rows, 70), Int8Matrix.quantize(drawn(70, 110)), drawn(110)
+    expected = matmul_int8(x, matrix, bias)
+    monkeypatch.setattr(fast, "MIN_SHARED_WORK", 1)
+    with CountingPool(2) as pool, blas.share_products(pool, 3):
+        np.testing.assert_array_equal(matmul_int8(x, matrix, bias), expected)
+    assert pool.submitted == 2 * kernels
+
+
+@needs_kernel
+def test_the_kernel_takes_the_threads_of_the_blas(monkeypatch: pytest.MonkeyPatch) -> None:
+    x, matrix = drawn(200, 70), Int8Matrix.quantize(drawn(70, 32))
+    expected = matmul_int8(x, matrix)
+    monkeypatch.setattr(fast, "MIN_SHARED_WORK", 1)
+    monkeypatch.setattr(blas, "is_blas_single_threaded", lambda: False)
+    monkeypatch.setattr(blas, "_create_blas_substitutes", blas._create_blas_substitutes.__wrapped__)
+    with CountingPool(1) as pool, threadpool_limits(2, "blas"):
+        monkeypatch.setattr(blas, "ThreadPoolExecutor", lambda *_: pool)
+        np.testing.assert_array_equal(fast.matmul_int8(x, matrix), expected)
+    assert pool.submitted == 1
+
+
+@needs_kernel
+@pytest.mark.parametrize("error", [0, 1])
+def test_vnni_is_used_only_if_it_is_exact(error: int, monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
+    multiply = fast._multiply
+    monkeypatch.setattr(fast, "has_vnni", lambda: True)
+    monkeypatch.setattr(fast, "_multiply", lambda *args: multiply(*args[:-1], False) + error * args[-1])
+    assert fast.uses_vnni.__wrapped__() == (not error)
+    assert ("VNNI" in caplog.text) == bool(error)
+
+
+@pytest.mark.parametrize(
+    "win",
+    [
+        Window((3, 3), pads=((1, 1), (1, 1))),
+        Window((3, 3)),
+        Window((3, 3), (2, 2), pads=((0, 1), (1, 1))),
+        Window((2, 3), dilation=(2, 1)),
+        Window((1, 1), (2, 1)),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("filters", [32, 21])
+def test_convolution_is_close_to_float_and_treats_images_separately(win: Window, filters: int) -> None:
+    x, W, bias = drawn(3, 7, 6, 20), drawn(*win.kernel, 20, filters), drawn(filters)
+    x[2] *= 1000
+    matrix = Int8Matrix.quantize(W)
+    got, expected = conv2d_int8(x, matrix, win, bias), conv2d(x, W, win, b=bias)
+    assert ((got - expected).std(axis=(1, 2, 3)) < 0.05 * expected.std(axis=(1, 2, 3))).all()
+    np.testing.assert_array_equal(conv2d_int8(x[1:2], matrix, win, bias), got[1:2])
+    assert conv2d_int8(x[:0], matrix, win, None).shape == (0, *got.shape[1:])
