@@ -50,20 +50,6 @@ OTHER_BYTE_ORDER = {"B": "L", "L": "B", "N": "B" if np.little_endian else "L"}
 TOO_LARGE = f"its size exceeds limits of {MAX_FILE_PIXELS:,} pixels, or {MAX_JPEG_PIXELS:,} for JPEG. Reduce the image"
 
 
-def open_image(
-    data: bytes, channels: int | None, *, legacy: bool = False, pixel_range: PixelRange | None = None
-) -> Any:
-    """Decode the first frame of an image file to an upright 8-bit Pillow image with 1, 3, 4 or its own channels.
-
-    `pixel_range` applies to files of more than 8 bits. Without it, the range is guessed from this image alone.
-
-    Raises:
-        ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
-        DataError: If Pillow is not installed.
-    """
-    return open_reduced_image(data, channels, None, legacy, pixel_range)[0]
-
-
 def open_reduced_image(
     data: bytes,
     channels: int | None,
@@ -71,9 +57,15 @@ def open_reduced_image(
     legacy: bool,
     pixel_range: PixelRange | None = None,
 ) -> tuple[Any, Size]:
-    """Decode like `open_image`, and also return the upright (height, width) of the file.
+    """Decode the first frame of an image file to an upright 8-bit Pillow image with 1, 3, 4 or its own channels.
 
-    `find_scale` maps that size to the share of the resolution that is needed. JPEG's decoder can skip the rest.
+    Also return the upright (height, width) of the file. `find_scale` maps that size to the share of the resolution that
+    is needed, and JPEG's decoder can skip the rest. `pixel_range` applies to files of more than 8 bits. Without it, the
+    range is guessed from this image alone.
+
+    Raises:
+        ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
+        DataError: If Pillow is not installed.
     """
     with _open_file(data) as file:
         size = None

@@ -28,7 +28,12 @@ from sparkdl.api.sources import is_spark_frame
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders, set_encoder_precision
+from sparkdl.data.text.encoders import (
+    encoders_to_tensors,
+    quantize_frozen_encoders,
+    restore_encoders,
+    set_encoder_precision,
+)
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
@@ -627,17 +632,22 @@ class TrainedModel:
     def quantized(self) -> TrainedModel:
         """Quantize large weight matrices to int8, for faster inference in a quarter of the memory.
 
-        This applies to dense and attention matrices with at least 64 rows and columns. Weights get one scale per
-        output, and activations are quantized per row. Compare `evaluate` before and after to see the effect on quality.
+        This applies to dense and attention matrices with at least 64 rows and columns, and to wide convolutions, also
+        in pretrained encoders. Weights get one scale per output, and activations are quantized per row or window.
+        Compare `evaluate` before and after to see the effect on quality.
 
         Returns:
             A new model that can predict and be saved, but cannot be trained further.
         """
         layered = self._untie() or self
         model, params = quantize_model(layered.model, layered.params)
-        if not model.constants:
-            log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
-        return replace(self, model=model, params=params, verdict=None)
+        data = quantize_frozen_encoders(self.data)
+        if not (model.constants or any(encoder.is_quantized for encoder in data.encoders.values())):
+            log.warning(
+                "int8 quantization has no effect: the model has no weight matrix of at least 64 x 64, and no wide "
+                "convolution."
+            )
+        return replace(self, model=model, params=params, data=data, verdict=None)
 
     def with_precision(self, precision: Precision) -> TrainedModel:
         """Choose the precision in which the network and its pretrained encoders score. The weights are unchanged.

@@ -20,6 +20,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl import pretrained
+from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data.names import select_sources
 from sparkdl.data.schema import require_columns_exactly_once
@@ -56,7 +57,7 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         maxLength: Token count at which text is truncated. Defaults to the model's limit.
         imageSize: Side in pixels of the images of a ResNet or DINOv2. Defaults to the model's own size.
-        int8: Whether to quantize a transformer's weights for speed.
+        int8: Whether to quantize the encoder's weights for speed.
         prompt: Text to put before each value, such as "query: " for E5. Defaults to the model's default prompt.
     """
 
@@ -134,7 +135,10 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
             )
         encode = create_udf(partial(_encode_batches, broadcast_cached(spark, encoder)), T.ArrayType(T.FloatType()))
         size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
-        dataset = split_for_scoring(dataset, select_sources(dataset.columns, [source]), math.inf)
+        sources = select_sources(dataset.columns, [source])
+        if not encoder.is_quantized:
+            suggest_int8(dataset, sources, [(encoder.net, encoder.in_shape)], "Set int8=True")
+        dataset = split_for_scoring(dataset, sources, math.inf)
         return dataset.select("*", array_to_vector(encode(column)).alias(output, metadata=size))
 
 

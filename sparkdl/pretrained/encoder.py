@@ -23,8 +23,10 @@ from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
+from sparkdl.nn.transforms.fold import fuse_sublayers
 from sparkdl.nn.transforms.quantize import quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained import heads
 from sparkdl.pretrained._image_config import PREPROCESSOR, describe_stretching
@@ -108,8 +110,27 @@ class Encoder:
     def _packed_weights(self) -> PackedWeights:
         return PackedWeights(*self._require_weights().values())
 
+    @property
+    def is_quantized(self) -> bool:
+        """Whether some of the weights are int8."""
+        return any(isinstance(value, Int8Matrix) for value in self.weights.values())
+
+    @cached_property
+    def _network(self) -> tuple[nn.Layer, dict[str, Any]]:
+        """The network that embeds, and its nested weights. That of a quantized encoder has its BatchNorms folded."""
+        tree = dict[str, Any]()
+        for name, value in self._require_weights().items():
+            node, (*path, leaf) = tree, name.split("/")
+            for part in path:
+                node = node.setdefault(part, {})
+            node[leaf] = value
+        if not (self.is_quantized and isinstance(self.net, ImageEncoder)):
+            return self.net, tree
+        body, weights = fuse_sublayers(self.net.body, tree["body"])
+        return replace(self.net, body=body), {"body": weights}
+
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_packed_weights"}
+        return {name: value for name, value in vars(self).items() if name not in ("_packed_weights", "_network")}
 
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
@@ -155,16 +176,15 @@ class Encoder:
         Returns:
             A float32 array (N, dim).
         """
-        tree = dict[str, Any]()
-        for name, value in self._require_weights().items():
-            node, (*path, leaf) = tree, name.split("/")
-            for part in path:
-                node = node.setdefault(part, {})
-            node[leaf] = value
+        net, tree = self._network
         y, step = np.empty((len(x), self.dim), np.float32), min(self._rows_per_batch, COUNTED_ROWS)
-        with use_precision(self.precision, flushes=True), self._packed_weights.reuse():
+        with (
+            use_precision(self.precision, flushes=True),
+            self._packed_weights.reuse(),
+            isolate_rows(self.weights.values()),
+        ):
             for start in range(0, len(x), step):
-                y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
+                y[start : start + step] = net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
                 add_rows(min(step, len(x) - start))
         return y
 
@@ -190,10 +210,16 @@ class Encoder:
         raise ConfigError(f'tune="lora" needs a transformer, but {self.name!r} is a ResNet. Use "frozen" or "full".')
 
     def quantized(self) -> Encoder:
-        """Return a faster copy with int8 weights in its transformer blocks. A ResNet is unchanged."""
-        return replace(
-            self, weights={**self.weights, **quantize_weights(self.net, self.in_shape, self._dequantize_weights())}
-        )
+        """Return a faster copy with int8 weights in its transformer blocks or wide convolutions.
+
+        The copy also decodes large JPEG files at a reduced size, and resizes only the part of an image that it keeps.
+        """
+        floats = {name: value for name, value in self._require_weights().items() if not isinstance(value, Int8Matrix)}
+        matrices = quantize_weights(self.net, self.in_shape, floats)
+        processor = self.processor
+        if matrices and isinstance(processor, ImageProcessor):
+            processor = replace(processor, draft=True)
+        return replace(self, weights={**self.weights, **matrices}, processor=processor)
 
     def with_weights(self, weights: Mapping[str, Array]) -> Encoder:
         """Replace the weights with fine-tuned ones.

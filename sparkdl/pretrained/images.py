@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import numpy as np
 
-from sparkdl._images import PixelRange, convert_channels, open_image
+from sparkdl._images import PixelRange, Size, convert_channels, open_reduced_image
 from sparkdl._typing import Array
 from sparkdl.errors import DataError
 from sparkdl.limits import explain_memory_error
 from sparkdl.pretrained._extra import import_optional_module
 
 MAX_ASPECT_RATIO = 20  # narrower images are cropped before they are enlarged, which bounds their memory
+DRAFT_MARGIN = 1.5  # a draft keeps this many times the resolution that is needed
 UNCROPPED_SIZE = 384  # from this size on, ConvNextImageProcessor stretches an image instead of cropping it
 
 
@@ -34,6 +35,7 @@ class ImageProcessor:
         legacy: Ignore the EXIF orientation and drop transparency, as models up to sparkdl 0.2.0 expect.
         pixel_range: The values that become black and white in files of more than 8 bits. By default, it is guessed for
             each file.
+        draft: Decode large JPEG files at a reduced size, and resize only the center. This changes the pixels slightly.
     """
 
     size: int
@@ -43,6 +45,7 @@ class ImageProcessor:
     round_offset: bool = field(default=False, kw_only=True)
     legacy: bool = field(default=False, kw_only=True)
     pixel_range: PixelRange | None = field(default=None, kw_only=True)
+    draft: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "pixel_range", self.pixel_range and tuple(self.pixel_range))  # JSON has a list
@@ -50,31 +53,40 @@ class ImageProcessor:
     @explain_memory_error("decode and resize images for the encoder")
     def __call__(self, images: Sequence[bytes | Array | None]) -> Array:
         pixels = np.zeros((len(images), self.size, self.size, 3), np.uint8)
+        find_scale = self._find_draft_scale if self.draft else None
         for i, image in enumerate(images):
             if image is not None:
-                pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy, self.pixel_range)))
+                pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy, self.pixel_range, find_scale)))
         return pixels
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(vars(self._from_record(state)))
 
+    def _find_draft_scale(self, size: Size) -> float:
+        return min(1.0, DRAFT_MARGIN * (self.shorter_side or self.size) / min(size))
+
     def _resize(self, image: Any) -> Any:
         if self.shorter_side is None:
             return image.resize((self.size, self.size), self.resample)
         if self.squash:
-            scaled = image.resize((self.shorter_side, self.shorter_side), self.resample)
+            width = height = self.shorter_side
         else:
             shorter = min(image.size)
             if self.legacy or shorter < self.shorter_side:
-                image = self._crop_center(image, *(min(side, MAX_ASPECT_RATIO * shorter) for side in image.size))
-            scaled = image.resize(tuple(self.shorter_side * side // shorter for side in image.size), self.resample)
-        return self._crop_center(scaled, self.size, self.size)
+                kept = (min(side, MAX_ASPECT_RATIO * shorter) for side in image.size)
+                image = image.crop(self._locate_center(image.size, *kept))
+            width, height = (self.shorter_side * side // shorter for side in image.size)
+        box = self._locate_center((width, height), self.size, self.size)
+        if self.draft and self.size <= self.shorter_side:
+            source = np.multiply(box, image.size * 2) / (width, height, width, height)
+            return image.resize((self.size, self.size), self.resample, tuple(source))
+        return image.resize((width, height), self.resample).crop(box)
 
-    def _crop_center(self, image: Any, width: int, height: int) -> Any:
+    def _locate_center(self, whole: tuple[int, int], width: int, height: int) -> tuple[int, int, int, int]:
         to_integer = round if self.round_offset else math.floor
-        left = to_integer((image.width - width) / 2)
-        top = to_integer((image.height - height) / 2)
-        return image.crop((left, top, left + width, top + height))
+        left = to_integer((whole[0] - width) / 2)
+        top = to_integer((whole[1] - height) / 2)
+        return left, top, left + width, top + height
 
     @classmethod
     def _from_record(cls, record: Mapping[str, Any]) -> ImageProcessor:
@@ -88,11 +100,16 @@ class ImageProcessor:
 
 
 def describe_processor(processor: Any) -> dict[str, Any]:
-    """Return the settings of a tokenizer or an image processor, without an unset key that earlier releases reject."""
-    return {key: value for key, value in asdict(processor).items() if value or key != "pixel_range"}
+    """Return the settings of a tokenizer or an image processor, without the unset keys that earlier releases reject."""
+    return {key: value for key, value in asdict(processor).items() if value or key not in ("pixel_range", "draft")}
 
 
-def _open_rgb(value: bytes | Array, legacy: bool, pixel_range: PixelRange | None) -> Any:
+def _open_rgb(
+    value: bytes | Array,
+    legacy: bool,
+    pixel_range: PixelRange | None,
+    find_scale: Callable[[Size], float] | None = None,
+) -> Any:
     """Convert an image file or a pixel array to an RGB Pillow image."""
     pillow = import_optional_module("PIL.Image")
     if isinstance(value, np.ndarray):
@@ -101,6 +118,6 @@ def _open_rgb(value: bytes | Array, legacy: bool, pixel_range: PixelRange | None
         image = pillow.fromarray(value[:, :, 0] if value.shape[2:] == (1,) else value)
         return convert_channels(image, 3, legacy=legacy)
     try:
-        return open_image(value, 3, legacy=legacy, pixel_range=pixel_range)
+        return open_reduced_image(value, 3, find_scale, legacy, pixel_range)[0]
     except ValueError as e:
         raise DataError(f"The encoder cannot decode an image: {e}.") from e

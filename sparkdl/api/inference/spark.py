@@ -17,6 +17,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
+from sparkdl._typing import Shape
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
@@ -34,9 +35,11 @@ from sparkdl.data.spark.columns import (
 )
 from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
-from sparkdl.data.spark.parallelism import has_expensive_rows, split_for_scoring
+from sparkdl.data.spark.parallelism import has_expensive_rows, is_long_scoring_job, split_for_scoring
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import fuse_for_inference
+from sparkdl.nn import Layer, fuse_for_inference
+from sparkdl.nn.transforms.quantize import count_quantizable_madds
+from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.spark_settings import read_setting
 
@@ -46,6 +49,10 @@ COLUMNAR_INPUT = "spark.sql.execution.arrow.pythonUDF.columnarInput.enabled"
 TEMPORARY_COLUMN = "__sparkdl"
 RESIZED = "__sparkdl_resized_"
 VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the JVM converts to vectors
+INT8_INSTRUCTIONS = 9 / 16  # for each one of a float32 product, without VNNI
+MIN_INT8_GAIN = 1.2
+
+_int8_hints: set[str] = set()  # that this process has logged
 
 
 def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | None = None) -> DataFrame:
@@ -80,6 +87,11 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     df, sources = _add_source_columns(df, spec.required_columns, renamed)
     cost = math.inf if has_expensive_rows(spec) else scorer.model.net.estimate_cost(scorer.model.in_shape).work
     df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
+    frozen = [encoder for encoder in scorer.data.encoders.values() if encoder.weights]
+    has_int8 = any(isinstance(value, Int8Matrix) for value in scorer.model.layout.constants.values())
+    if not (has_int8 or any(encoder.is_quantized for encoder in frozen)):
+        networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
+        suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
     # Spark pushes a filter on a plain column below it, which would run the model twice. It keeps such a filter above
@@ -95,6 +107,22 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
         column = _convert_array_to_ml_vector(column) if as_vector else column
         columns.append(column.alias(outputs[field.name], **metadata))
     return scored.select("*", *columns).drop(struct, *df.columns[len(inputs) :])
+
+
+def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple[Layer, Shape]], remedy: str) -> None:
+    """Log once what int8 would save, if running the float `networks` on the `columns` of `df` takes long."""
+    if not log.isEnabledFor(logging.INFO):
+        return
+    madds = sum(net.estimate_cost(shape).madds for net, shape in networks)
+    share = sum(itertools.starmap(count_quantizable_madds, networks)) / max(madds, 1)
+    gain = 1 / (1 - share + share * INT8_INSTRUCTIONS)
+    hint = (
+        f"The layers with {share:.0%} of this model's multiply-adds can run in int8. By their instruction counts, that "
+        f"makes its products about {gain:.1f} times as fast, or more with VNNI. {remedy}, and compare the quality."
+    )
+    if gain >= MIN_INT8_GAIN and hint not in _int8_hints and is_long_scoring_job(df, columns, 2 * madds):
+        _int8_hints.add(hint)
+        log.info("%s", hint)
 
 
 def count_unseen_categories(df: DataFrame, scorer: Scorer) -> tuple[list[int], int]:

@@ -29,6 +29,7 @@ PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that i
 SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
 DECODE_SPEEDUP = 8  # of decoding Parquet over storing cheap rows. More tasks per row group would mostly skip rows.
 LONG_SCORING_TASKS = 16  # with less work than this many tasks, a cheap model keeps the partitions of its input
+LONG_JOB_TASKS = 1000  # the work of this many tasks is worth a hint
 COUNTED_TASK_ROWS = 250  # least rows of a task that is split off to report progress
 MAX_WAVES = 20
 TASK_OPERATIONS = 2e10  # of a network, per task
@@ -53,6 +54,12 @@ def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -
     plan = InputPlan(df, spec.required_columns, spec.shape)
     tasks = count_reading_tasks(df, spec, slots)
     return max(tasks, _round_to_tasks(plan.work * _weigh_network(plan, row_operations), slots))
+
+
+def is_long_scoring_job(df: DataFrame, columns: Sequence[str], row_operations: int) -> bool:
+    """Return whether Spark's size estimate of `df` suggests minutes of CPU time in a network. No job runs."""
+    plan = InputPlan(df, columns)
+    return not df.isStreaming and LONG_JOB_TASKS <= plan.work * _weigh_network(plan, row_operations) < math.inf
 
 
 def has_expensive_rows(spec: DataSpec) -> bool:

@@ -90,6 +90,12 @@ def set_encoder_precision(info: DataInfo, precision: Precision) -> DataInfo:
     return _attach_pretrained_encoders(info, changed)
 
 
+def quantize_frozen_encoders(info: DataInfo) -> DataInfo:
+    """Return the dataset description with int8 weights in the encoders that are not part of the network."""
+    frozen = (feature for feature in list_pretrained_features(info) if feature.kind.is_frozen)
+    return _attach_pretrained_encoders(info, {f.column.name: f.kind.get_encoder().quantized() for f in frozen})
+
+
 def encoders_to_tensors(info: DataInfo) -> dict[str, Array]:
     """Serialize the pretrained encoders as tensors to save with a model. Names start with the encoder's index."""
     return {

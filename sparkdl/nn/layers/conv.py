@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.compiled.blas import is_batch_invariant
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
@@ -25,9 +26,13 @@ from sparkdl.nn.layers import window
 from sparkdl.ops import algorithms
 from sparkdl.ops.conv_pool import direct_conv2d_and_max_pool
 from sparkdl.ops.conv_transpose import conv2d_transpose, conv2d_transpose_grad_data, conv2d_transpose_grad_weights
+from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.ops.int8_conv import conv2d_int8, is_faster_in_int8
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.pad import MODES, PaddingMode, pad2d, pad2d_grad
 from sparkdl.ops.window import Padding, Pair, Window, to_height_width
+
+TYPICAL_BATCH = 32  # selects the algorithm where a row must not depend on the size of its batch
 
 
 @dataclass(frozen=True)
@@ -93,8 +98,19 @@ class Conv2D(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         padded, win = self._check_and_pad_input(p["W"], x)
-        y = self._choose_algorithm(padded, win).forward(padded, p["W"], win, self.groups, p["b"] if self.bias else None)
+        bias = p["b"] if self.bias else None
+        if isinstance(p["W"], Int8Matrix):
+            y = conv2d_int8(padded, p["W"], win, bias)
+        else:
+            y = self._choose_algorithm(padded, win).forward(padded, p["W"], win, self.groups, bias)
         return y, (padded, (x.shape[1], x.shape[2]))
+
+    def gains_from_int8(self, in_shape: Shape) -> bool:
+        """Return whether the layer is faster with int8 filters.
+
+        :meta private:
+        """
+        return self.groups == 1 and is_faster_in_int8(in_shape, self.filters, self._build_sliding_window(in_shape))
 
     def convolve_and_max_pool(self, p: Params, x: Array) -> Array | None:
         """Run inference through this layer and 2x2 max pooling in one kernel.
@@ -107,7 +123,7 @@ class Conv2D(Layer):
             The pooled output (N, OH // 2, OW // 2, filters), or None unless the layer uses the "direct" algorithm.
         """
         x, win = self._check_and_pad_input(p["W"], x)
-        if self._choose_algorithm(x, win) is not algorithms.ALGORITHMS["direct"]:
+        if isinstance(p["W"], Int8Matrix) or self._choose_algorithm(x, win) is not algorithms.ALGORITHMS["direct"]:
             return None
         return direct_conv2d_and_max_pool(x, p["W"], win, p["b"] if self.bias else None)
 
@@ -136,7 +152,7 @@ class Conv2D(Layer):
             add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         if not ctx.dx:
             return dy
-        dx = algorithm.grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win, self.groups)
+        dx = algorithm.grad_data(dy, np.asarray(p["W"]), (x.shape[1], x.shape[2]), win, self.groups)
         return dx if win is image else pad2d_grad(dx, size, image.pads, self.padding_mode)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
@@ -161,8 +177,9 @@ class Conv2D(Layer):
         return replace(self, algorithm=algorithms.choose_algorithm_name(self.algorithm, problem))
 
     def _choose_algorithm(self, x: Array, win: Window) -> algorithms.ConvAlgorithm:
+        shape = (TYPICAL_BATCH, *x.shape[1:]) if is_batch_invariant() else x.shape
         return algorithms.choose_conv_algorithm(
-            self.algorithm, algorithms.ConvProblem(x.shape, self.filters, win, self.groups, x.dtype.str)
+            self.algorithm, algorithms.ConvProblem(shape, self.filters, win, self.groups, x.dtype.str)
         )
 
     def _build_sliding_window(self, in_shape: Shape) -> Window:

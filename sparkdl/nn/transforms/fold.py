@@ -48,13 +48,13 @@ def fuse_for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     if model.constants is not None and any(isinstance(value, Int8Matrix) for value in model.constants.values()):
         return model, params
     model, params = unfreeze(model, params)
-    net, tree = _fuse_sublayers(model.net, model.layout.view_by_layer(params))
+    net, tree = fuse_sublayers(model.net, model.layout.view_by_layer(params))
     folded = replace(model, net=net)
     values = {"/".join(path): value for path, value, _ in iter_parameters(tree)}
     return folded, pack_parameters(folded, values, params.dtype)
 
 
-def _fuse_sublayers(layer: Layer, p: Params) -> Folded:
+def fuse_sublayers(layer: Layer, p: Params) -> Folded:
     """Recursively merge adjacent sublayers for inference. Return the new layer and its renamed parameters."""
     if isinstance(layer, Sequential):
         merged = list(_merge_adjacent_layers(_fuse_each(layer.layers, p)))
@@ -62,17 +62,17 @@ def _fuse_sublayers(layer: Layer, p: Params) -> Folded:
     if isinstance(layer, Concat):
         return _assemble(Concat, _fuse_each(layer.branches, p))
     if isinstance(layer, Residual):
-        body, body_p = _fuse_sublayers(layer.body, p.get("body", {}))
+        body, body_p = fuse_sublayers(layer.body, p.get("body", {}))
         if layer.shortcut is None:
             return Residual(body), {"body": body_p}
-        shortcut, shortcut_p = _fuse_sublayers(layer.shortcut, p.get("shortcut", {}))
+        shortcut, shortcut_p = fuse_sublayers(layer.shortcut, p.get("shortcut", {}))
         return Residual(body, shortcut), {"body": body_p, "shortcut": shortcut_p}
     if isinstance(layer, Graph):
-        inner = {n.name: _fuse_sublayers(n.layer, p.get(n.name, {})) for n in layer.nodes if n.layer is not None}
+        inner = {n.name: fuse_sublayers(n.layer, p.get(n.name, {})) for n in layer.nodes if n.layer is not None}
         nodes = [replace(n, layer=inner[n.name][0]) if n.name in inner else n for n in layer.nodes]
         return replace(layer, nodes=nodes), {name: own for name, (_, own) in inner.items()}
     if isinstance(layer, Checkpointed):
-        block, block_p = _fuse_sublayers(layer.block, p.get("block", {}))
+        block, block_p = fuse_sublayers(layer.block, p.get("block", {}))
         return Checkpointed(block), {"block": block_p}
     return layer, p
 
@@ -99,7 +99,9 @@ def _fold_batch_norm(linear: Params, norm: BatchNorm, p: Params) -> Params:
     mean, var = (p[name].astype(np.float64) for name in ("mean", "var"))
     gamma, beta = (p["gamma"], p["beta"]) if norm.affine else (1.0, 0.0)
     s = gamma / np.sqrt(var + norm.eps)
-    return {"W": linear["W"] * s, "b": (linear.get("b", 0.0) - mean) * s + beta}
+    W = linear["W"]
+    folded = W * s if isinstance(W, Int8Matrix) else (W * s).astype(W.dtype)
+    return {"W": folded, "b": ((linear.get("b", 0.0) - mean) * s + beta).astype(W.dtype)}
 
 
 def _fold_ensemble_scales_into_dense(scales: Array, p: Params) -> Params:
@@ -114,7 +116,7 @@ def _fold_ensemble_scales_into_dense(scales: Array, p: Params) -> Params:
 
 
 def _fuse_each(layers: Sequence[Layer], p: Params) -> list[Folded]:
-    return [_fuse_sublayers(layer, p.get(name, {})) for name, layer in assign_layer_names(layers)]
+    return [fuse_sublayers(layer, p.get(name, {})) for name, layer in assign_layer_names(layers)]
 
 
 def _assemble(container: Callable[[list[Layer]], Layer], parts: Sequence[Folded]) -> Folded:

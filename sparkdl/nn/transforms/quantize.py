@@ -1,4 +1,4 @@
-"""Post-training int8 quantization of large weight matrices."""
+"""Post-training int8 quantization of large weight matrices and convolution filters."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.containers.sequential import Container
+from sparkdl.nn.containers.sequential import Container, iter_layers
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import MultiHeadAttention
+from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.model import Model
@@ -25,13 +26,13 @@ SCALE_SUFFIX = ":scale"  # name suffix of the tensor that holds a matrix's colum
 
 
 def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
-    """Quantize dense and attention weights to int8. Return the model and its remaining float parameters.
+    """Quantize dense, attention and convolution weights to int8. Return the model and its remaining float parameters.
 
-    Matrices with fewer than 64 rows or columns stay in floating point.
+    Matrices with fewer than 64 rows or columns stay in floating point, and so do filters that are as fast there.
     """
     model, params = _transpose_linear_weights(*fuse_for_inference(model, params))
     chosen = quantize_weights(model.net, model.in_shape, model.layout.view_by_name(params))
-    return freeze_at_values(model, params, chosen) if chosen else (model, params)
+    return freeze_at_values(model, params, {**model.layout.constants, **chosen}) if chosen else (model, params)
 
 
 def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array]:
@@ -45,10 +46,18 @@ def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array
 
 
 def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
-    """Quantize a network's large dense and attention matrices to int8, and return them by parameter name."""
+    """Quantize a network's large matrices and filters to int8, and return them by parameter name."""
     return {
         name: Int8Matrix.quantize(weights[name]) for name in _find_quantizable_weights(net, in_shape) if name in weights
     }
+
+
+def count_quantizable_madds(net: Layer, in_shape: Shape) -> int:
+    """Return one sample's multiply-adds in the layers whose weights `quantize_weights` would quantize."""
+    leaves = (pair for pair in iter_layers(net, in_shape) if not isinstance(pair[0], Container))
+    return sum(
+        layer.estimate_cost(shape).madds for layer, shape in leaves if any(_find_quantizable_weights(layer, shape))
+    )
 
 
 def export_int8_tensors(model: Model) -> dict[str, Array]:
@@ -67,7 +76,7 @@ def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], 
     matrices = {}
     for name, w in integers.items():
         scale = tensors.get(name + SCALE_SUFFIX)
-        if w.ndim != 2 or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[1:]:
+        if w.ndim not in (2, 4) or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[-1:]:
             raise InvalidValueError(
                 f"the saved weight matrix {name} is int8 and lacks a scale for each of its columns. Quantize the "
                 "original model and save it again"
@@ -87,6 +96,8 @@ def _find_quantizable_weights(layer: Layer, in_shape: Shape, path: str = "") -> 
         for child in layer.children(in_shape):
             yield from _find_quantizable_weights(child.layer, child.in_shape, f"{path}{child.name}/")
         return
+    if type(layer) is Conv2D and layer.gains_from_int8(in_shape):
+        yield path + "W"
     specs = layer.declare_params(in_shape)
     for name in PRODUCTS.get(type(layer)) or layer.list_product_weights(in_shape):
         if min(specs[name].shape) >= MIN_DIM:

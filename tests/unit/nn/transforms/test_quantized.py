@@ -10,9 +10,11 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.backends.spark.serialization import from_bytes, to_bytes
+from sparkdl.compiled import are_kernels_enabled
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Model, unfreeze
-from sparkdl.nn.transforms.quantize import quantize_model
+from sparkdl.nn.transforms.quantize import count_quantizable_madds, quantize_model
+from sparkdl.nn.transforms.transfer import freeze_at_values
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model
@@ -88,3 +90,36 @@ def test_matrices_of_another_shape_are_rejected(tmp_path: Path, monkeypatch: pyt
         path.write_bytes(to_safetensors(tensors | other))
         with pytest.raises(ModelFormatError, match=message):
             load_model(FILES, str(tmp_path / "model"))
+
+
+def build_cnn() -> tuple[Model, Array, Array]:
+    """A net with two narrow convolutions, a strided and a Winograd one in int8, and a dense layer."""
+    narrow = (nn.Conv2D(32, 3), nn.ReLU(), nn.Conv2D(128, 3), nn.ReLU())
+    wide = (nn.Conv2D(256, 3, 2), nn.BatchNorm(), nn.ReLU(), nn.Conv2D(256, 3), nn.MaxPool2D())
+    model = Model(nn.Sequential((*narrow, *wide, nn.Flatten(), nn.Dense(64))), nn.SoftmaxCrossEntropy(), (8, 8, 3))
+    rng = np.random.default_rng(0)
+    return model, model.init(rng), rng.standard_normal((20, 8, 8, 3), np.float32)
+
+
+@pytest.mark.long
+def test_wide_convolutions_are_quantized_saved_and_independent_of_the_batch(tmp_path: Path) -> None:
+    model, params, x = build_cnn()
+    small, rest = quantize_model(model, params)
+    assert list(small.constants) == ["conv2d_4/W", "conv2d_6/W", "dense_9/W"]
+    assert count_quantizable_madds(model.net, model.in_shape) == 16 * 9 * 256 * (128 + 256) + 1024 * 64
+    z, other = model.predict_raw(params, x), small.predict_raw(rest, x)
+    assert 0 < (z - other).std() < 0.05 * z.std()
+    if are_kernels_enabled():
+        np.testing.assert_array_equal(small.predict_raw(rest, x[7:8]), other[7:8])
+    save_model(FILES, str(tmp_path / "cnn"), ModelState(small, rest))
+    loaded = load_model(FILES, str(tmp_path / "cnn"))
+    for again, values in ((loaded.model, loaded.params), from_bytes(to_bytes((small, rest)))):
+        np.testing.assert_array_equal(again.predict_raw(values, x), other)
+
+
+@pytest.mark.long
+def test_a_model_with_int8_dense_layers_keeps_them_when_its_convolutions_follow() -> None:
+    model, params, _ = build_cnn()
+    small, rest = quantize_model(model, params)
+    earlier = freeze_at_values(*unfreeze(small, rest), {"dense_9/W": small.constants["dense_9/W"]})
+    assert set(quantize_model(*earlier)[0].constants) == set(small.constants)
