@@ -32,6 +32,7 @@ from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.memory import require_memory
 from sparkdl.nn.step_plan import StepPlan
+from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.resources import available_memory
 
@@ -222,7 +223,7 @@ class Model:
         step = self.choose_inference_batch_size(params.dtype)
         starts = range(0, len(x), step)
         reused = (params, *(self.constants or {}).values()) if len(starts) > 1 else ()
-        with self.use_arithmetic(), PackedWeights(*reused).reuse():
+        with self.use_arithmetic(), PackedWeights(*reused).reuse(), isolate_rows((self.constants or {}).values()):
             if self.net.has_varying_outputs and len(x):
                 return concatenate_padded([self.net.forward(p, x[i : i + step], ctx)[0] for i in starts])
             z = np.empty((len(x), *self.out_shape), params.dtype)

@@ -323,7 +323,7 @@ class _TransformerPass:
             self._save_for_backward((x, low))
         if "scale" in p:
             self._save_for_backward(y)
-            return np.asarray(y * p["scale"])
+            return np.asarray(np.multiply(y, p["scale"], out=None if self.ctx.keep else y))
         return y
 
     def _backprop_dense(self, p: Params, dy: Array, g: Grads) -> Array:
@@ -350,7 +350,9 @@ class _TransformerPass:
     def _apply_attention(self, p: Params, x: Array) -> Array:
         qkv, joined = self._apply_dense(p["qkv"], x), allocate_aligned(x.shape, x.dtype)
         weights = [
-            attention(q, k, v, None, False, out) if self.bias is None else biased_attention(q, k, v, self.bias, out)
+            attention(q, k, v, None, False, out, for_backward=self.ctx.keep)
+            if self.bias is None
+            else biased_attention(q, k, v, self.bias, out)
             for q, k, v, out in self._iter_equal_length_sequences(qkv, joined)
         ]
         self._save_for_backward((qkv, weights))
