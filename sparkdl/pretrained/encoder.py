@@ -112,7 +112,10 @@ class Encoder:
 
     @property
     def is_quantized(self) -> bool:
-        """Whether some of the weights are int8."""
+        """Whether some of the weights are int8.
+
+        :meta private:
+        """
         return any(isinstance(value, Int8Matrix) for value in self.weights.values())
 
     @cached_property

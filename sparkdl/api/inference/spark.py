@@ -85,13 +85,13 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
         return df
     inputs = df.columns
     df, sources = _add_source_columns(df, spec.required_columns, renamed)
-    cost = math.inf if has_expensive_rows(spec) else scorer.model.net.estimate_cost(scorer.model.in_shape).work
-    df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
     frozen = [encoder for encoder in scorer.data.encoders.values() if encoder.weights]
     has_int8 = any(isinstance(value, Int8Matrix) for value in scorer.model.layout.constants.values())
     if not (has_int8 or any(encoder.is_quantized for encoder in frozen)):
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
+    cost = math.inf if has_expensive_rows(spec) else scorer.model.net.estimate_cost(scorer.model.in_shape).work
+    df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
     # Spark pushes a filter on a plain column below it, which would run the model twice. It keeps such a filter above
