@@ -1,6 +1,6 @@
 """Text columns and pretrained encoders on Banking77 and CIFAR-10, on one core.
 
-python -m bench.deep.text speed                     # embedding, int8 and tuning against onnxruntime and transformers
+python -m bench.deep.text speed                     # fine-tuning against transformers
 python -m bench.deep.text ngrams frozen lora full   # test accuracy; lora and full take about 8 minutes each
 python -m bench.deep.text pairs                     # nearest-neighbor accuracy before and after fine-tuning on pairs
 python -m bench.deep.text memory                    # peak memory of a worker process in full fine-tuning
@@ -30,7 +30,7 @@ from bench.data.folder import require_data
 from sparkdl import pretrained
 from sparkdl.train.step import allocator
 
-MINILM, MINILM_ONNX = "sentence-transformers/all-MiniLM-L6-v2", "Xenova/all-MiniLM-L6-v2"
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 RESNET = "timm/resnet18.a1_in1k"
 BATCH, STEPS = 32, 8
 
@@ -122,31 +122,6 @@ def sort_into_batches(encoder: pretrained.Encoder, count: int) -> list[list[str]
     return [texts[start : start + BATCH].tolist() for start in starts]
 
 
-def compare_embedding() -> None:
-    """Compare float32 and int8 embedding with onnxruntime, including tokenization."""
-    import onnxruntime
-    from huggingface_hub import hf_hub_download
-
-    allocator.retain_freed_memory(allocator.USUAL)  # as on an executor
-    encoder, options = pretrained.load(MINILM), onnxruntime.SessionOptions()
-    options.intra_op_num_threads = 1
-    session = onnxruntime.InferenceSession(hf_hub_download(MINILM_ONNX, "onnx/model.onnx"), options)
-    batches, int8 = sort_into_batches(encoder, STEPS), encoder.quantized()
-    texts = [text for batch in batches for text in batch]
-
-    def run_onnxruntime() -> None:
-        for batch in batches:
-            x = encoder.processor.tokenize(batch).to_padded_matrix().astype(np.int64)
-            inputs = {"input_ids": np.maximum(x - 1, 0), "attention_mask": np.sign(x), "token_type_ids": 0 * x}
-            (session.run(None, inputs)[0] * (x > 0)[..., None]).sum(axis=1)
-
-    cosine = (encoder.encode(texts) * int8.encode(texts)).sum(axis=1)
-    sides = run_onnxruntime, partial(encoder.encode, texts), partial(int8.encode, texts)
-    rival, ours, quantized = np.min([[cpu_seconds(side) for side in sides] for _ in range(3)], axis=0)
-    print(f"embedding: {len(texts) / ours:.0f} texts/s, {rival / ours:.2f}x onnxruntime with length-sorted batches")
-    print(f"int8: {ours / quantized:.2f}x float32; cosine similarity mean {cosine.mean():.4f}, min {cosine.min():.4f}")
-
-
 class EpochTimer(sparkdl.Callback):
     """Records the process's CPU time at the end of each epoch."""
 
@@ -195,12 +170,6 @@ def compare_fine_tuning() -> None:
         print(f"fine-tuning: {ours:.0f} tokens/s, {ours / rival:.2f}x transformers with {name}", flush=True)
 
 
-def compare_speed() -> None:
-    """Run the speed comparisons."""
-    compare_embedding()
-    compare_fine_tuning()
-
-
 class PeakMemory(sparkdl.Callback):
     """Prints the peak resident memory of the first worker's process after each epoch."""
 
@@ -226,7 +195,7 @@ def compare_images() -> None:
     report_accuracy("ResNet-20 from scratch", partial(sparkdl.fit, train, "resnet20", spec, workers=1, **options), test)
 
 
-PARTS = {"speed": compare_speed, "memory": measure_memory, "ngrams": compare_ngrams, "images": compare_images}
+PARTS = {"speed": compare_fine_tuning, "memory": measure_memory, "ngrams": compare_ngrams, "images": compare_images}
 PARTS["pairs"] = compare_pairs
 PARTS |= {tune: partial(measure_accuracy, tune) for tune in ("frozen", "lora", "full")}
 
