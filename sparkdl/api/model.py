@@ -25,6 +25,7 @@ from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
@@ -37,7 +38,6 @@ from sparkdl.data.text.encoders import (
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_models:save_pretrained"})
 REPR_METRICS = ("entity_f1", "accuracy", "auc")  # beside the task's primary metric
 
 

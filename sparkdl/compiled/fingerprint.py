@@ -36,7 +36,8 @@ def list_kernel_modules() -> tuple[str, ...]:
     spec = find_spec("sparkdl.ops.fast")
     assert spec is not None
     names = sorted(module.name for module in pkgutil.iter_modules(spec.submodule_search_locations))
-    return (*(f"sparkdl.ops.fast.{name}" for name in names), "sparkdl.optim.fast", "sparkdl.data.tabular._bin_kernel")
+    others = ("sparkdl.optim.fast", "sparkdl.data.tabular._bin_kernel", "sparkdl.data.text._ngram_kernels")
+    return (*(f"sparkdl.ops.fast.{name}" for name in names), *others)
 
 
 def cpu_name() -> str:

@@ -29,7 +29,7 @@ from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained import heads
-from sparkdl.pretrained._image_config import PREPROCESSOR, describe_stretching
+from sparkdl.pretrained._image_config import PREPROCESSOR, ROUND_OFFSET, describe_stretching
 from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
@@ -303,6 +303,10 @@ class Encoder:
             configs[TOKENIZER_CONFIG] = configs[TOKENIZER_CONFIG] | applied
         elif self.head and self.processor.shorter_side is None:  # a regression never crops
             configs[PREPROCESSOR] = describe_stretching(self.processor, cast(ImageEncoder, self.net))
+        elif self.head and self.processor.round_offset:
+            log.warning("transformers may crop one pixel away from timm, so its answers for %s can differ", path)
+        elif self.head:
+            configs[PREPROCESSOR] = configs[PREPROCESSOR] | {ROUND_OFFSET: False}
         contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
         if isinstance(self.processor, Tokenizer):
             contents["tokenizer.json"] = self.processor.definition.encode()

@@ -73,7 +73,7 @@ def from_pretrained(
         )
     spec = DataSpec(features, label, missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
     options = {"tune": "full", "revision": revision, "max_length": max_length}
-    spec = load_encoders(declare_model_columns(spec, name, options))
+    spec = load_encoders(declare_model_columns(spec, name, options), is_finished=True)
     encoder = select_pretrained(spec.columns)[spec.features[0]].get_encoder()
     assert encoder.output_layer is not None
     loss, info = _describe_data(spec, encoder.output_layer)

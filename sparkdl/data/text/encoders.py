@@ -60,15 +60,16 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     return replace(spec, columns=dict.fromkeys(spec.features, declared))
 
 
-def load_encoders(spec: DataSpec) -> DataSpec:
+def load_encoders(spec: DataSpec, *, is_finished: bool = False) -> DataSpec:
     """Load the pretrained encoders that a data spec names, and return a spec with the encoders attached.
 
-    Raise ConfigError if an encoder cannot be loaded.
+    A network that `is_finished` will not be trained. Raise ConfigError if an encoder cannot be loaded.
     """
     loaded: dict[Kind, PretrainedKind] = {}  # columns with equal kinds share one encoder
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
-            loaded[kind] = kind.with_encoder(_adapt_processor(_load_column_encoder(name, kind, kind.revision), spec))
+            encoder = _load_column_encoder(name, kind, kind.revision)
+            loaded[kind] = kind.with_encoder(encoder if is_finished else _adapt_processor(encoder, spec))
             loaded[kind].get_encoder().warn_of_dropped_head()
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
@@ -168,7 +169,9 @@ def _adapt_processor(encoder: Encoder, spec: DataSpec) -> Encoder:
     if not isinstance(processor := encoder.processor, ImageProcessor):
         return encoder
     shorter_side = None if forbids_cropping(spec) else processor.shorter_side
-    return replace(encoder, processor=replace(processor, shorter_side=shorter_side, pixel_range=spec.pixel_range))
+    round_offset = processor.round_offset and not encoder.head  # an exported network must crop as transformers does
+    processor = replace(processor, shorter_side=shorter_side, pixel_range=spec.pixel_range, round_offset=round_offset)
+    return replace(encoder, processor=processor)
 
 
 def _load_encoder_from_tensors(encoder_index: int, tensors: Mapping[str, Array]) -> Encoder:

@@ -47,7 +47,7 @@ def split_words(text: str) -> list[str]:
     return fold_text(text).translate(SPACING).split()
 
 
-@dispatch_to("sparkdl.ops.fast.ngrams")
+@dispatch_to("sparkdl.data.text._ngram_kernels")
 def join_words(texts: Sequence[str], spacing: Mapping[int, str], max_words: int) -> tuple[list[bytes], Array]:
     """Return the first `max_words` words of each folded text in UTF-8, and a mask (N,) of the texts with more."""
     split = [text.translate(spacing).split() for text in texts]
@@ -73,7 +73,7 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
     return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys, np.repeat(weights, counts))
 
 
-@dispatch_to("sparkdl.ops.fast.ngrams")
+@dispatch_to("sparkdl.data.text._ngram_kernels")
 def list_keys(codes: Array, rows: Array, buckets: int) -> Array:
     """Return the keys of all n-grams, unordered and possibly repeated, for padded texts' code points and their rows."""
     chars = codes.view(np.uint64)

@@ -110,6 +110,22 @@ def test_a_fine_tuned_classifier_leaves_with_its_head(kind, tmp_path):
     np.testing.assert_allclose(model.predict(rows), expected, atol=1e-4)
 
 
+def test_a_fit_of_a_timm_model_crops_as_its_export_will(tmp_path, caplog):
+    write_classifier("resnet", "Image", list(TOPICS), tmp_path / "base")
+    path = tmp_path / "base" / "preprocessor_config.json"
+    settings = {"sparkdl_round_crop_offset": True, "size": {"shortest_edge": 16}, "crop_pct": 0.84}  # 16 of 19 pixels
+    path.write_text(json.dumps(json.loads(path.read_text()) | settings))
+    rows = make_rows("resnet", TOPICS)
+    model = sparkdl.fit(rows, str(tmp_path / "base"), label="y", epochs=1, **QUIET)
+    model.save_pretrained(tmp_path / "out")
+    expected = run_pipeline(tmp_path / "out", "image", rows["x"].tolist(), model.classes)
+    np.testing.assert_allclose(model.predict(rows), expected, atol=1e-4)
+    np.testing.assert_allclose(sparkdl.from_pretrained(tmp_path / "out", "x").predict(rows), expected, atol=1e-4)
+    assert "one pixel" not in caplog.text
+    sparkdl.from_pretrained(tmp_path / "base", "x").save_pretrained(tmp_path / "finished")
+    assert "one pixel" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("kind", "labels", "names"),
     [

@@ -25,14 +25,15 @@ ERROR = {"error": "Traceback\nTypeError: no such option"}
 def test_every_strategy_and_task_has_a_fit_and_every_quality_program_can_be_selected():
     assert {fit.options["strategy"]["name"] for fit in fits.STRATEGIES.values()} == STRATEGIES.keys()
     assert fits.TASKS.keys() >= BUILT_IN
-    assert {program for fit in fits.FITS.values() for program in fit.programs} == quality.PROGRAMS.keys()
+    programs = {*quality.PROGRAMS, *quality.UNRELEASED_PROGRAMS}
+    assert {program for fit in fits.FITS.values() for program in fit.programs} == programs
     assert all(fit.programs for fit in fits.FITS.values())
 
 
 @pytest.mark.long
 def test_every_kind_of_column_has_a_fit(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    encodings = [fits.train(fit, fit.make_rows()).data.preprocess for fit in fits.INPUTS.values()]
+    encodings = [fits.train(f, f.make_rows()).data.preprocess for f in (*fits.INPUTS.values(), fits.TASKS["tagging"])]
     kinds = {type(kind) for encoding in encodings for kind in getattr(encoding, "column_kinds", {}).values()}
     assert kinds == {kind for name, kind in KINDS.items() if name != "padded_tensor"}  # which needs PyTorch
 

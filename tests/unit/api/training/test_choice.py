@@ -8,6 +8,7 @@ from sparkdl import DataSpec
 from sparkdl.api.autoconfig import choice
 from sparkdl.api.autoconfig.features import SKIPPING_RULES
 from sparkdl.api.autoconfig.inference import infer_config
+from sparkdl.api.autoconfig.kinds import DEFAULT_TAGGER
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig, from_dict
 from sparkdl.data.io.files import open_file_dataset
@@ -41,6 +42,12 @@ def infer(columns, door=choice.FIT_ON_FRAME, **given):
 
 NETWORKS = {
     "the label holds masks": ("unet", {"x": PHOTOS, "y": PHOTOS}, {}),
+    "the label holds a tag per word": (
+        DEFAULT_TAGGER,
+        {"x": [["a"] * n for n in LENGTHS], "y": [["O"] * n for n in LENGTHS]},
+        {},
+    ),
+    "the label holds a class per step": ("lstm_classifier", {"x": RECORDINGS, "y": [[0] * n for n in LENGTHS]}, {}),
     "data.columns is set": ("tabular", {"x": VECTORS}, {"has_columns": True}),
     "data.image is set": ("cnn", {"x": PHOTOS}, {"has_image_options": True}),
     "data.shape is that of an image": ("cnn", {"x": DIGITS}, {"shape": (16, 16, 1)}),
