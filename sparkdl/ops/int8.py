@@ -15,7 +15,8 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
-from sparkdl.compiled.byte_tiles import COLUMNS, GROUP
+from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, get_int8_register_bytes
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.ops.matmul import matmul
 
 STEPS = 126  # quantization steps between a row's minimum and maximum; rounding can make it 127
@@ -98,6 +99,11 @@ class Int8Matrix:
         """Dequantize to floats."""
         W: Array = self.unpacked_weights * self.scale
         return W if dtype is None else W.astype(dtype, copy=False)
+
+
+def has_int8_kernel(dtype: Any) -> bool:
+    """Return whether this process has a compiled int8 product, without which int8 is slower than floats."""
+    return are_kernels_enabled(dtype) and get_int8_register_bytes() > 0
 
 
 def apply_linear(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> Array:

@@ -39,7 +39,7 @@ from sparkdl.data.spark.parallelism import has_expensive_rows, is_long_scoring_j
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
 from sparkdl.nn.transforms.quantize import count_quantizable_madds
-from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.ops.int8 import Int8Matrix, has_int8_kernel
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.spark_settings import read_setting
 
@@ -51,6 +51,7 @@ RESIZED = "__sparkdl_resized_"
 VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the JVM converts to vectors
 INT8_INSTRUCTIONS = 9 / 16  # for each one of a float32 product, without VNNI
 MIN_INT8_GAIN = 1.2
+STRING_TOKENS = 8  # in the bytes that a size estimate counts as one string
 
 _int8_hints: set[str] = set()  # that this process has logged
 
@@ -87,7 +88,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     df, sources = _add_source_columns(df, spec.required_columns, renamed)
     frozen = [encoder for encoder in scorer.data.encoders.values() if encoder.weights]
     has_int8 = any(isinstance(value, Int8Matrix) for value in scorer.model.layout.constants.values())
-    if not (has_int8 or any(encoder.is_quantized for encoder in frozen)):
+    if scorer.model.precision == "float32" and not (has_int8 or any(encoder.is_quantized for encoder in frozen)):
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
     cost = math.inf if has_expensive_rows(spec) else scorer.model.net.estimate_cost(scorer.model.in_shape).work
@@ -111,7 +112,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
 
 def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple[Layer, Shape]], remedy: str) -> None:
     """Log once what int8 would save, if running the float `networks` on the `columns` of `df` takes long."""
-    if not log.isEnabledFor(logging.INFO):
+    if not (log.isEnabledFor(logging.INFO) and has_int8_kernel("float32")):
         return
     madds = sum(net.estimate_cost(shape).madds for net, shape in networks)
     share = sum(itertools.starmap(count_quantizable_madds, networks)) / max(madds, 1)
@@ -120,6 +121,9 @@ def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple
         f"The layers with {share:.0%} of this model's multiply-adds can run in int8. By their instruction counts, that "
         f"makes its products about {gain:.1f} times as fast, or more with VNNI. {remedy}, and compare the quality."
     )
+    if any(name in columns and kind == "string" for name, kind in df.dtypes):  # few texts have the maximum length
+        sizes = (math.prod(spec.shape) for net, shape in networks for spec in net.declare_params(shape).values())
+        madds = min(madds, STRING_TOKENS * sum(sizes))
     if gain >= MIN_INT8_GAIN and hint not in _int8_hints and is_long_scoring_job(df, columns, 2 * madds):
         _int8_hints.add(hint)
         log.info("%s", hint)

@@ -23,6 +23,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.nn.transforms.transfer import pack_parameters
+from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.pretrained.heads import OutputLayer, find_head
 from sparkdl.pretrained.loading import read_model_config
 from sparkdl.tasks.registry import attach_task, choose_task
@@ -119,6 +120,8 @@ def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool
     weights = {**model.model.layout.view_by_name(model.params), **model.model.layout.constants}
     last = find_linear_head(model.model.net)
     has_head = column in encoders and encoders[column].head and last is not None
+    if has_head and any(isinstance(value, Int8Matrix) for value in weights.values()):
+        raise ConfigError("An export needs float weights; got a quantized model. Export the original model.")
     if not has_head or model.model.net != build_named_model(model.data, model.data.shape, model.model.out_shape[-1]):
         raise ConfigError(
             "transformers can load only a model whose network is a pretrained model, as in sparkdl.fit(df, "

@@ -14,8 +14,6 @@ from sparkdl.apps.text import finetuning_defaults
 from sparkdl.apps.text.finetune import select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.networks import build_named_model
-from sparkdl.compiled.byte_tiles import get_int8_register_bytes
-from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.text.encoders import declare_model_columns, list_pretrained_features
@@ -24,6 +22,7 @@ from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Loss
+from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import Metric
 
 BATCH = 16
@@ -80,7 +79,7 @@ class NamedModelRecipe(Recipe):
         epochs = math.ceil(pace.updates * training.batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(max(epochs, finetuning_defaults.EPOCHS), MAX_EPOCHS))
         if training.int8 is None and kind.tune == "lora" and training.precision == "float32":
-            training = replace(training, int8=are_kernels_enabled(training.dtype) and get_int8_register_bytes() > 0)
+            training = replace(training, int8=has_int8_kernel(training.dtype))
         net = build_named_model(info, info.shape, 1)
         return fill_finetuning_defaults(net, info, given._replace(training=training), pace.rates)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -19,8 +19,11 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
 from sparkdl.nn.layers.conv3d import Conv3D
 from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.encoders import ImageEncoder
 from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.layers.packed_transformer import LORA_SCALE, PackedTransformer
 from sparkdl.nn.layers.shape import Reshape
+from sparkdl.nn.layers.text_readers import TextReader
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.transfer import pack_parameters, unfreeze
 from sparkdl.ops.int8 import Int8Matrix
@@ -35,8 +38,8 @@ def fuse_for_inference(model: Model, params: Array) -> tuple[Model, Array]:
 
     A BatchNorm is folded into the weight W and bias b of a preceding dense or convolutional layer: with `s = gamma /
     sqrt(var + eps)`, they become `W * s` and `(b - mean) * s + beta`. The per-member input scaling of an ensemble
-    (`Members`) is folded into the following dense layer. The fused model does not train like the original. Quantized
-    models are returned unchanged.
+    (`Members`) is folded into the following dense layer, and a LoRA adapter into its matrix. The fused model does not
+    train like the original. Quantized models are returned unchanged.
 
     Args:
         model: The trained model to speed up.
@@ -74,7 +77,20 @@ def fuse_sublayers(layer: Layer, p: Params) -> Folded:
     if isinstance(layer, Checkpointed):
         block, block_p = fuse_sublayers(layer.block, p.get("block", {}))
         return Checkpointed(block), {"block": block_p}
+    if isinstance(layer, ImageEncoder | TextReader) and isinstance(layer.body, PackedTransformer):
+        body, body_p = fuse_sublayers(layer.body, p["body"])
+        return replace(layer, body=body), {"body": body_p}
+    if isinstance(layer, PackedTransformer) and layer.lora_rank:
+        return replace(layer, lora_rank=0), _merge_adapters(p)
     return layer, p
+
+
+def _merge_adapters(p: Params) -> Params:
+    """Return the nested parameters with each LoRA adapter added to its weight matrix."""
+    merged = {name: _merge_adapters(value) if isinstance(value, Mapping) else value for name, value in p.items()}
+    if "lora_A" in merged:
+        merged["W"] = merged["W"] + LORA_SCALE * merged.pop("lora_A") @ merged.pop("lora_B")
+    return merged
 
 
 def _merge_adjacent_layers(layers_with_params: list[Folded]) -> Iterator[Folded]:

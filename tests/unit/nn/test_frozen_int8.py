@@ -11,6 +11,7 @@ from sparkdl import nn
 from sparkdl.backends.spark.serialization import from_file, to_bytes
 from sparkdl.nn.layers import packed_transformer
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
+from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.ops.int8 import Int8Matrix
 
 SIZES = {"depth": 3, "heads": 2, "lora_rank": 2}
@@ -113,3 +114,12 @@ def test_workers_map_both_int8_copies_from_the_file_of_their_executor(tmp_path):
         file.write(bytes((tmp_path / "broadcast").stat().st_size))
     assert len(strips) == 2 * 4 * SIZES["depth"]
     assert not any(each.any() for each in strips)
+
+
+@pytest.mark.parametrize("kind", ["text", "image"])
+def test_scoring_merges_the_adapters_so_that_no_float_product_lies_between_int8_ones(kind):
+    model, params, x = build(kind, width=64)
+    fused, merged = nn.fuse_for_inference(model, params)
+    np.testing.assert_allclose(fused.predict_raw(merged, x), model.predict_raw(params, x), atol=1e-10)
+    small, _ = quantize_model(model, params)
+    assert not any("lora" in name for name in small.net.declare_params(small.in_shape))

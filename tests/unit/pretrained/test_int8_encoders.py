@@ -10,7 +10,9 @@ import pytest
 from PIL import Image
 
 import sparkdl
-from sparkdl import pretrained
+from sparkdl import nn, pretrained
+from sparkdl.api.inference.spark import suggest_int8
+from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained import ImageProcessor
 from tests.support.pretrained import make_images
 
@@ -78,6 +80,18 @@ def test_a_quantized_model_covers_its_encoder(folder, tune, tmp_path):
     np.testing.assert_allclose(small.predict(ROWS), model.predict(ROWS), atol=0.05)
 
 
+def test_a_small_file_of_texts_gets_no_suggestion(spark, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("sparkdl.api.inference.spark._int8_hints", set())
+    net = nn.TextEncoder(vocabulary=30_000, positions=512, width=384, depth=6, heads=12, hidden=1536)
+    texts = pd.DataFrame({"text": [np.random.default_rng(i).bytes(60).hex() for i in range(400)]})
+    texts.to_parquet(tmp_path / "texts.parquet")
+    with caplog.at_level(logging.INFO, "sparkdl"):
+        suggest_int8(spark.read.parquet(str(tmp_path / "texts.parquet")), ["text"], [(net, (512,))], "Few")
+        suggest_int8(spark.range(10**8).selectExpr("string(id) as text"), ["text"], [(net, (512,))], "Many")
+    assert "Few" not in caplog.text
+    assert ("Many" in caplog.text) == has_int8_kernel("float32")
+
+
 def test_spark_scores_in_int8_and_a_long_job_suggests_it_once(spark, folder, caplog, monkeypatch):
     monkeypatch.setattr("sparkdl.api.inference.spark._int8_hints", set())
     model = fit(folder, "frozen")
@@ -91,5 +105,5 @@ def test_spark_scores_in_int8_and_a_long_job_suggests_it_once(spark, folder, cap
         assert "int8" not in caplog.text
         model.transform(many)
         model.transform(many)
-    assert caplog.text.count("model.quantized()") == 1
+    assert caplog.text.count("model.quantized()") == has_int8_kernel("float32")
     np.testing.assert_allclose(scored, small.predict(ROWS[:3]), atol=1e-5)
