@@ -49,6 +49,7 @@ log = logging.getLogger(__name__)
 CONFIG = "config.json"
 FORMAT_VERSION = 1
 LORA_RANK = 8
+TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
 BATCH_TEXTS = 4096  # tokenized together
 COUNTED_ROWS = 256  # most rows between two updates of the progress
 BATCH_PIXELS = 8 * 224 * 224
@@ -195,7 +196,7 @@ class Encoder:
         """Return the encoder's network as a layer for fine-tuning.
 
         Args:
-            tune: "lora" adds adapters of rank 8. "full" and "frozen" leave the network unchanged.
+            tune: "lora" adds adapters of rank 8, or 32 in a tagger. "full" and "frozen" leave the network unchanged.
 
         Returns:
             The layer, which holds no weights.
@@ -207,7 +208,7 @@ class Encoder:
         if tune != "lora":
             return self.net
         if isinstance(self.net, TextEncoder):
-            return replace(self.net, lora_rank=LORA_RANK)
+            return replace(self.net, lora_rank=TAGGER_LORA_RANK if self.head == "words" else LORA_RANK)
         if isinstance(self.net.body, VisionTransformer):
             return replace(self.net, body=replace(self.net.body, lora_rank=LORA_RANK))
         raise ConfigError(f'tune="lora" needs a transformer, but {self.name!r} is a ResNet. Use "frozen" or "full".')
