@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -87,7 +88,7 @@ def fuse_sublayers(layer: Layer, p: Params) -> Folded:
 
 def _merge_adapters(p: Params) -> Params:
     """Return the nested parameters with each LoRA adapter added to its weight matrix."""
-    merged = {name: _merge_adapters(value) if isinstance(value, Mapping) else value for name, value in p.items()}
+    merged: dict[str, Any] = {name: _merge_adapters(v) if isinstance(v, Mapping) else v for name, v in p.items()}
     if "lora_A" in merged:
         merged["W"] = merged["W"] + LORA_SCALE * merged.pop("lora_A") @ merged.pop("lora_B")
     return merged
