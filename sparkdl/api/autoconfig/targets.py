@@ -88,7 +88,7 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
     if loss.target != "classes":
         raise ConfigError(
             f"Masks and tags hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one "
-            "output per class, also for two classes. Or pass lists of numbers, without data.task."
+            "output per class, also for two classes. Or pass nested lists of numbers, without data.task."
         )
     if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
         if ignored not in (None, LABEL_PADDING):
