@@ -1,4 +1,8 @@
-"""What one pass over the data can find out too late, so that the rows must be read again."""
+"""What one pass over the data can find out too late, so that the rows must be read again.
+
+The statistics can reveal that a label such as "NA" means a missing value, or that a rare class has only validation
+rows.
+"""
 
 from __future__ import annotations
 

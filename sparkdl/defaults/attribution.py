@@ -1,4 +1,8 @@
-"""Finding the source of each setting from the decisions of a fit."""
+"""Finding the source of each setting from the decisions of a fit.
+
+Each step of a fit appends a `Decision` with the settings after that step. A value is credited to the last step that
+changed it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The resolved values that a checkpoint stores, so that resuming does not depend on today's rules."""
+"""The resolved values that a checkpoint stores, so that resuming does not depend on today's rules.
+
+A checkpoint also stores the user's settings. If these are unchanged, its values replace those that the rules choose.
+Older checkpoints have no such record, and rely on the version tables.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The embedding rows that a training step draws for all its samples."""
+"""The embedding rows that a training step draws for all its samples.
+
+All workers draw the same rows, which join the working set of a sparse step.
+"""
 
 from __future__ import annotations
 

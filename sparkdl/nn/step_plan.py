@@ -1,4 +1,8 @@
-"""The parts of a forward and backward pass that are the same in every training step."""
+"""The parts of a forward and backward pass that are the same in every training step.
+
+A plan replays structure, not recorded NumPy calls, because a layer may branch on its data and the last minibatch has
+another size.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The server's process: its socket, its threads and its shutdown."""
+"""The server's process: its socket, its threads and its shutdown.
+
+The event loop authenticates and limits requests. One thread scores them, another loads and warms the next production
+version, and a third writes the request log.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""What model averaging and gossip share: the use of their policy, and the step of one replica of the model."""
+"""What model averaging and gossip share: the use of their policy, and the step of one replica of the model.
+
+Their quantizers keep no state, so a message may cover any embedding rows. Model averaging updates the moving average of
+the weights once per round. In gossip, each rank tracks its own, and their mean is that of the mean model.
+"""
 
 from __future__ import annotations
 

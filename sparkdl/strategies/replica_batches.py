@@ -1,4 +1,8 @@
-"""Model averaging and gossip spend computation to save communication: larger batches, more epochs, a higher rate."""
+"""Model averaging and gossip spend computation to save communication: larger batches, more epochs, a higher rate.
+
+The batch size and the epochs grow in the plan, and checkpoints store those factors. The period and the rates follow at
+launch, when the number of replicas is known.
+"""
 
 from __future__ import annotations
 

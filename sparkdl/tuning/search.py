@@ -1,4 +1,8 @@
-"""Entry points for hyperparameter search."""
+"""Entry points for hyperparameter search.
+
+A trial is resolved and planned like a fit, on shards that all trials share. Its task runs only the training loop, and
+the winner is then finished like a fit.
+"""
 
 from __future__ import annotations
 

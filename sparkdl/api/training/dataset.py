@@ -1,4 +1,8 @@
-"""The second step of a fit: deciding the final `DataSpec`, and reading the rows into shards."""
+"""The second step of a fit: deciding the final `DataSpec`, and reading the rows into shards.
+
+The default table model counts the rows first, because the statistics that are collected while the shards are written
+depend on the validation share.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The plan counts operations, so that a fit gets the same workers in every run. Growth depends on when executors arrive
 anyway, so it corrects the plan's estimate by the measured steps.
+
+Under dynamic allocation, the fit requests the executors. It decides at the end of an epoch whether more workers repay
+the hand-over.
 """
 
 from __future__ import annotations

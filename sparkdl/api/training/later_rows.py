@@ -1,4 +1,7 @@
-"""Choosing the time that orders the rows of a table, whose encoder then marks the rows after the training period."""
+"""Choosing the time that orders the rows of a table, whose encoder then marks the rows after the training period.
+
+Category dropout makes some training rows look like such rows, so that the network learns to predict them.
+"""
 
 from __future__ import annotations
 

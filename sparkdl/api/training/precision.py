@@ -1,4 +1,7 @@
-"""Choosing the precision of a fit, by timing its gradient on the workers whose processors multiply bfloat16."""
+"""Choosing the precision of a fit, by timing its gradient on the workers whose processors multiply bfloat16.
+
+Checkpoints keep the result, because a timing may differ between runs.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Bagging: completing a model on a small table with further networks, and joining them into one.
 
 The fit itself trains the first network, with the user's strategy, callbacks and checkpoints.
+
+Callbacks and strategies never see the others. A checkpoint records the number of networks, so that a resumed fit keeps
+it.
 """
 
 from __future__ import annotations

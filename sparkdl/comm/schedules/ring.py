@@ -1,5 +1,8 @@
 """Ring collectives, in which each rank talks to its two neighbors and all links carry the same load.
 
+In an allreduce, each rank sends less than twice the vector. That suits steps that bandwidth limits, but the 2 (P - 1)
+rounds are slow for many ranks.
+
 Patarasuk, Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations" (2009).
 """
 

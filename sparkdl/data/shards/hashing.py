@@ -1,4 +1,8 @@
-"""64-bit row hashes, which determine each row's order, shard and validation split."""
+"""64-bit row hashes, which determine each row's order, shard and validation split.
+
+Duplicates share a hash, and the rows of a key sort together. A sample must therefore never take the smallest hashes: it
+ranks the rows by `hash_copies`, or takes evenly spaced positions.
+"""
 
 from __future__ import annotations
 

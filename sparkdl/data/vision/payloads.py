@@ -1,6 +1,9 @@
 """Images and masks as byte strings in the shards, which workers decode for each minibatch.
 
 An image's payload is its file, or else its pixels behind a header. A mask's payload is its deflated classes.
+
+A shard's schema says how to decode them, so its readers get plain arrays. Only the `Augmenter` sees payloads, to decode
+a random region instead of the center.
 """
 
 from __future__ import annotations

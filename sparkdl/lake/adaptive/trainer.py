@@ -1,4 +1,7 @@
-"""One run of the adaptive policy: score the stored networks on the new partitions, train them, and check the result."""
+"""One run of the adaptive policy: score the stored networks on the new partitions, train them, and check the result.
+
+The policy escalates from short updates to a rehearsal of the last fit's recipe, and then to a fit from scratch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The entry point of an erasure, and the order of its steps."""
+"""The entry point of an erasure, and the order of its steps.
+
+The replacement is trained first, with the production version's settings. Messages are then removed from the remaining
+files, and the versions are deleted last.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Each task turns chunks of rows into additive sums per group. A shuffle brings a group's sums together, so that the
 driver receives only the finished measurements.
+
+A partition's measurements depend on no other partition, so they can be stored. The driver derives all alerts from them
+again in each run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A file-based model registry: publishing versions, and deciding which one is in production."""
+"""A file-based model registry: publishing versions, and deciding which one is in production.
+
+The registry is append-only except for an erasure. A version exists once its `version.json` is written, and each
+decision creates one log file exclusively.
+"""
 
 from __future__ import annotations
 

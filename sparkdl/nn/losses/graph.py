@@ -1,4 +1,8 @@
-"""An imported loss, which is stored as a graph of operators."""
+"""An imported loss, which is stored as a graph of operators.
+
+A batch is weighted by the count that its mean divides by, such as its tokens, so that the parts of a minibatch give the
+mean of the whole.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Int8 products with the frozen weights of a model in training, in the forward and in the backward pass."""
+"""Int8 products with the frozen weights of a model in training, in the forward and in the backward pass.
+
+The parameter vector is unchanged, so strategies and checkpoints need no special case.
+"""
 
 from __future__ import annotations
 
