@@ -1,4 +1,4 @@
-"""Version check shared by all stored formats. The formats are listed in docs/formats.md."""
+"""Version check shared by all stored formats. The formats are listed in docs/upgrading.md."""
 
 from __future__ import annotations
 

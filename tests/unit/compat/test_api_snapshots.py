@@ -1,4 +1,4 @@
-"""The API of every release still works, except for the conflicts listed in docs/upgrading-older.md."""
+"""The API of every release still works, except for the conflicts listed in docs/upgrading.md."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_exported_names_and_signatures_still_work(release):
 
 
 def test_every_conflict_is_documented():
-    guide = (api_snapshot.ROOT / "docs/upgrading-older.md").read_text()
+    guide = (api_snapshot.ROOT / "docs/upgrading.md").read_text()
     assert [path for path in CONFLICTS if not re.search(rf"[`.]{path.partition(':')[2]}\b", guide)] == []
 
 

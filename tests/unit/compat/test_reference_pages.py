@@ -27,9 +27,9 @@ LISTED = [
     for module, names in modules.items()
     for name in names
 ]
-# The upgrading pages are about the names of earlier releases, and formats.md is for contributors.
+# The upgrading page is about the names of earlier releases.
 GUIDES = [ROOT / "README.md", *(ROOT / "docs").glob("modes/*.md"), *(ROOT / "docs").glob("*.md")]
-GUIDES = [page for page in GUIDES if page.name not in ("upgrading.md", "upgrading-older.md", "formats.md")]
+GUIDES = [page for page in GUIDES if page.name != "upgrading.md"]
 
 
 def read_public_modules():
