@@ -1,4 +1,4 @@
-"""Generates the reference pages for configuration keys, the two API lists, deprecated names and error messages."""
+"""Generates the reference pages from the code: the API, keys, flags, conflicts, deprecated names and messages."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 from typing import Any, get_type_hints
 
+from docs.flag_reference import render_flags
 from sparkdl import config, errors
 from sparkdl._compat import aliases
 from sparkdl.codec import ClassRegistry
 from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
 from sparkdl.nn.zoo import ZOO
+from sparkdl.strategies import STRATEGIES
+from sparkdl.strategies.compatibility import CONFLICTS
 from sparkdl.versions import tomllib
 
 PACKAGE = Path(errors.__file__).parent
@@ -76,6 +79,17 @@ def render_extension_api() -> Iterator[str]:
         "tuple of integers. `Params` and `Grads` map names to arrays, or to the mapping of a sublayer."
     )
     yield from _render_autodoc(API["extension"])
+
+
+def render_conflicts() -> Iterator[str]:
+    """Generate the page that lists the unsupported combinations of strategies and options."""
+    yield "# Unsupported combinations\n"
+    yield "These combinations of a [strategy](../modes/README.md) and options raise `ConfigError`.\n"
+    yield "| Strategy | With | Rejects | Reason |\n|---|---|---|---|"
+    names = {cls.__name__: f"`{name}`" for name, cls in STRATEGIES.items()}
+    for strategy, option, excludes, reason in CONFLICTS:
+        rejected = "; ".join(excluded.label for excluded in excludes)
+        yield f"| {names.get(strategy, 'all')} | {option.label if option else ''} | {rejected} | {reason} |"
 
 
 def render_deprecations() -> Iterator[str]:
@@ -220,6 +234,8 @@ PAGES = {
     "configuration": render_keys,
     "python": render_user_api,
     "extensions": render_extension_api,
+    "flags": render_flags,
+    "compatibility": render_conflicts,
     "deprecated": render_deprecations,
     "messages": render_messages,
 }

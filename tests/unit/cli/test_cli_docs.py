@@ -14,7 +14,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from scripts import flag_reference
+from docs.flag_reference import render_flags
 from sparkdl.__main__ import main
 from sparkdl.cli.commands import COMMANDS
 from tests.support.commands import require_success
@@ -93,20 +93,21 @@ def test_commands_run_on_the_shared_session(
     assert [path for path in outputs if not (tmp_path / "out" / path).exists()] == []
 
 
-def test_flag_reference_is_current() -> None:
-    page = flag_reference.PAGE.read_text(encoding="utf-8")
-    assert page == flag_reference.render_page(), "Run scripts/flag_reference.py."
+@pytest.fixture(scope="module")
+def flag_page() -> str:
+    return "\n".join(render_flags())
 
 
 @pytest.mark.parametrize(
     "command", [*(name for name in COMMANDS if name != "registry"), "predict --registry=x", "registry rollback"]
 )
-def test_flag_reference_has_the_flags_of_the_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_flag_reference_has_the_flags_of_the_help(
+    command: str, flag_page: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit):
         main([*command.split(), "--help"])
     in_help = set(re.findall(r"(?m)^  (?:-\w[ A-Z]*, )?(--[\w-]+)", capsys.readouterr().out))
-    page = flag_reference.PAGE.read_text(encoding="utf-8")
-    section = page.partition(f"## `sparkdl {command.removesuffix('=x')}`\n")[2].partition("\n## ")[0]
+    section = flag_page.partition(f"## `sparkdl {command.removesuffix('=x')}`\n")[2].partition("\n## ")[0]
     in_page = set(re.findall(r"(?m)^\| (?:`-\w[ A-Z]*`, )?`(--[\w-]+)", section))
     shared = set(re.findall(r"--[\w-]+", " ".join(re.findall(r"(?m)^As in .*\): (.*)", section))))
     assert in_page | shared | {"--help", "--verbose"} == in_help

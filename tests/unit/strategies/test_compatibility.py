@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from scripts.compatibility_table import PAGE, render_page
+from docs.reference_pages import render_conflicts
 from sparkdl import nn, optim
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import STRATEGIES, AllReduce, ModelParallel, TreeAggregate, check_compatibility
@@ -73,5 +73,6 @@ def test_table_names_existing_strategies():
     assert {conflict.strategy for conflict in CONFLICTS} <= {None, *(cls.__name__ for cls in STRATEGIES.values())}
 
 
-def test_documented_table_is_up_to_date():
-    assert PAGE.read_text(encoding="utf-8") == render_page(), "Run python scripts/compatibility_table.py"
+def test_reference_lists_every_conflict():
+    rows = [line for line in render_conflicts() if line.startswith(("| all |", "| `"))]
+    assert [row.split(" | ")[-1] for row in rows] == [f"{conflict.reason} |" for conflict in CONFLICTS]
