@@ -49,6 +49,7 @@ COPIES = {
     ROOT / "SECURITY.md": HERE / "reference/project/security.md",
     ROOT / "bench/README.md": HERE / "reference/project/benchmarks.md",
     ROOT / "examples/README.md": HERE / "reference/project/examples.md",
+    ROOT / "examples/techniques.md": HERE / "reference/project/techniques.md",
 }
 RELATIVE_LINK = re.compile(r"(?<=\]\()[\w./-]+(?=[#)])")
 # Asterisks and bars, as in the shape (N, *shape), are escaped except in code, examples, formulas and argument names.

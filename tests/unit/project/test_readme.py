@@ -14,7 +14,7 @@ from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
-PAGES += [ROOT / "CHANGELOG.md", ROOT / "examples" / "README.md", ROOT / "bench" / "README.md"]
+PAGES += [ROOT / "CHANGELOG.md", *sorted(ROOT.glob("examples/*.md")), ROOT / "bench" / "README.md"]
 PAGES += sorted(page for page in (ROOT / "docs").rglob("*.md") if "reference" not in page.relative_to(ROOT).parts)
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"(?<!`)\[[^\]\[]*\]\(([^)\s]+)\)")
