@@ -131,6 +131,12 @@ def fit(
     --data` does, and reports them. Wherever an argument is an object, a name in any letter case or a dict with the keys
     of the configuration file works too, as in `loss="mse"` or `training={"seed": 5}`.
 
+    The default optimizer, schedule, epochs and batch size depend on the network and the data, and `model.settings`
+    lists them. A network of the zoo, such as "mlp", gets Muon, a decaying rate and 10 to 20 epochs. "tabular" and
+    pretrained models have their own defaults. Your own layers and PyTorch modules get Adam at a constant rate for 10
+    epochs with batches of 32. So does a network of the zoo if you pass an optimizer or a schedule without
+    `training={"recipe": True}`. Above 100,000 rows, the batch size grows with the data. See docs/defaults.md.
+
     Args:
         data: A Spark or pandas-on-Spark DataFrame, or an RDD of Rows, LabeledPoints or pairs of a vector and a label.
             A path, a pandas DataFrame, or any frame that exports an Arrow stream, as those of PyArrow, Polars and
@@ -158,13 +164,12 @@ def fit(
         classes: Class labels in index order. Use this if some classes may be absent from the data.
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy
             function of the outputs and the targets, a PyTorch loss, or a list with one loss per output of a module.
-        optimizer: Defaults to Adam. A dict without a name, such as `{"lr": 0.01}`, overrides only those keys. A
+        optimizer: The optimizer, or a dict without a name, such as `{"lr": 0.01}`, that modifies the default one. A
             module also takes `torch.optim` SGD, Adam, AdamW, NAdam, Adagrad or RMSprop, and trains only that
             optimizer's parameters.
-        schedule: Learning rate schedule. Defaults to a constant rate. A PyTorch scheduler steps after each update,
-            unless it is passed as `{"scheduler": scheduler, "interval": "epoch"}`.
-        training: Epochs, batch size and other hyperparameters. Defaults to 10 epochs with batches of 32. Above
-            100,000 rows, the default batch size grows with the data, and the default optimizer and schedule follow.
+        schedule: Learning rate schedule. A PyTorch scheduler steps after each update, unless it is passed as
+            `{"scheduler": scheduler, "interval": "epoch"}`.
+        training: Epochs, batch size and other hyperparameters. The fit chooses those that you omit.
         strategy: How training is distributed. Defaults to `Auto`.
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
         callbacks: Callbacks, which run on the driver.
