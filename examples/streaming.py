@@ -3,7 +3,7 @@
     python examples/streaming.py INCOMING WORK
 
 JSON files with the fields of SCHEMA arrive in the folder INCOMING. The program can be killed at any time: after a
-restart, WORK/lake and WORK/scored hold each row once. docs/streams.md has the configuration for retraining.
+restart, WORK/lake and WORK/scored hold each row once. docs/retraining.md#streams has the configuration.
 """
 
 from __future__ import annotations

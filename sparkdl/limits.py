@@ -1,4 +1,4 @@
-"""Size limits on configuration and data. docs/limits.md lists them for users.
+"""Size limits on configuration and data. docs/troubleshooting.md lists them for users.
 
 The limits are far above ordinary use. They turn a typo or a corrupt file into an immediate error instead of an
 out-of-memory crash.
@@ -63,7 +63,7 @@ def check_limit(key: str, value: int, limit: int, *, lowest: int | None = None) 
     if lowest is not None and value < lowest:
         raise ConfigError(f"{key} must be at least {lowest}; got {value:,}.")
     if value > limit:
-        raise ConfigError(f"{key} must be at most {limit:,}; got {value:,}. See docs/limits.md.")
+        raise ConfigError(f"{key} must be at most {limit:,}; got {value:,}. See docs/troubleshooting.md.")
 
 
 def check_memory(needed: int, purpose: str, remedy: str) -> None:

@@ -76,7 +76,7 @@ def require_batch(data: object) -> None:
     if is_spark_frame(data) and data.isStreaming:
         raise DataError(
             "Training and evaluation need a batch DataFrame; got a streaming one. Read the data with spark.read, or "
-            "write the stream to a partitioned table and retrain on that table. See docs/streams.md."
+            "write the stream to a partitioned table and retrain on that table. See docs/retraining.md#streams."
         )
 
 

@@ -56,7 +56,7 @@ def open_groups(data: Any, table: DataSpec, *, time: str | None = None, is_compl
     spark_frame: Any = getattr(sys.modules.get("pyspark.sql"), "DataFrame", ())
     if isinstance(data, spark_frame):
         if data.isStreaming:
-            raise DataError("Histories must be a batch DataFrame; got a stream. See docs/streams.md.")
+            raise DataError("Histories must be a batch DataFrame; got a stream. See docs/retraining.md#streams.")
         from sparkdl.data.spark.columns import match_columns
 
         data = match_columns(data, names)

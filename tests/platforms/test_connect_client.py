@@ -19,7 +19,7 @@ from tests.support.installation import copy_sources
 from tests.support.spark_processes import ROOT, environment
 from tests.support.standalone import Host, Process
 
-PAGE = (ROOT / "docs/connect.md").read_text()
+PAGE = (ROOT / "docs/clusters.md").read_text()
 (REPAIR,) = re.findall(r"^pip uninstall .*", PAGE, re.MULTILINE)
 SERVER = "org.apache.spark.sql.connect.service.SparkConnectServer"
 

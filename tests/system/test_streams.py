@@ -74,7 +74,8 @@ def kill_stream(folder, when):
 
 def test_a_killed_stream_loses_and_repeats_no_row(spark, tmp_path):
     config = tmp_path / "returns.toml"
-    config.write_text(re.search(r"```toml\n(.*?)```", (ROOT / "docs/streams.md").read_text(), re.S)[1])
+    section = (ROOT / "docs/retraining.md").read_text().partition("\n### Streams\n")[2]
+    config.write_text(re.search(r"```toml\n(.*?)```", section, re.S)[1])
     deliver(tmp_path / "incoming", range(2))
     finish_stream(tmp_path)
     assert retrain(config, "2026-03-01 01:00:00", spark=spark).record["rows"] == 2 * FILES * ROWS
@@ -114,5 +115,5 @@ def test_a_killed_stream_loses_and_repeats_no_row(spark, tmp_path):
 )
 def test_training_on_a_stream_points_to_the_guide(spark, train):
     stream = spark.readStream.format("rate").load().selectExpr("timestamp AS time", "value AS x", "value % 2 AS y")
-    with pytest.raises(DataError, match=r"docs/streams\.md"):
+    with pytest.raises(DataError, match=r"docs/retraining\.md#streams"):
         train(stream, spark.range(20).selectExpr("id AS x", "id % 2 AS y"))

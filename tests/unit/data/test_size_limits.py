@@ -57,7 +57,7 @@ def test_oversized_inputs_are_rejected_under_a_memory_cap(tmp_path):
 
 
 def test_every_limit_is_documented():
-    page = (Path(__file__).parents[3] / "docs" / "limits.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "troubleshooting.md").read_text()
     for name, value in vars(limits).items():
         if name.startswith("MAX_"):
             assert f"| {value:,}" in page or f"| {value >> 20} MiB" in page, name

@@ -21,22 +21,22 @@ REGISTRIES |= {"Schedule": SCHEDULES, "Distribution": DISTRIBUTIONS, "Zoo": ZOO,
 
 # For each registry: its page in docs/, and the section of the reference configuration that lists its names, if any.
 PLACES = {
-    "Allreduce": ("modes/allreduce.md", None),
+    "Allreduce": ("modes/README.md", None),
     "Augmentation": ("images.md", "training"),
     "Callback": ("python.md", None),
     "Compressor": ("modes/README.md", None),
     "Distribution": ("tuning.md", "tune"),
     "Initializer": ("networks.md", None),
-    "Kind": ("tables-reference.md", "data"),
+    "Kind": ("tables.md", "data"),
     "Layer": ("networks.md", None),
     "Loss": ("networks.md", "loss"),
     "Metric": ("python.md", "training"),
     "Optimizer": ("python.md", "optimizer"),
-    "OuterOptimizer": ("modes/model_averaging.md", None),
+    "OuterOptimizer": ("modes/README.md", None),
     "Sampler": ("tuning.md", "tune"),
     "Schedule": ("python.md", "schedule"),
     "Strategy": ("modes/README.md", "strategy"),
-    "Topology": ("modes/gossip.md", None),
+    "Topology": ("modes/README.md", None),
     "Zoo": ("networks.md", None),
 }
 
