@@ -1,7 +1,7 @@
 """Measuring the features that form one array, after the rows have been read.
 
-The default scaling follows from this profile and the network. It therefore belongs to the `FitSpec`, and workers never
-take their preprocessing from the shards.
+The default scaling follows from this profile and the network. The scaling therefore belongs to the `FitSpec`, and
+workers never take their preprocessing from the shards.
 """
 
 from __future__ import annotations
