@@ -50,13 +50,15 @@ class TensorMapping(NamedTuple):
     """Describes how to build one sparkdl parameter from the tensors of a Hugging Face checkpoint.
 
     The tensors named in `sources` are concatenated and then transposed to the axis order `axes`. `shape` is the shape
-    of that result. It is set only if it differs from the parameter's shape.
+    of that result. It is set only if it differs from the parameter's shape. `shares` are the relative lengths of the
+    sources, if they differ.
     """
 
     parameter: str
     sources: tuple[str, ...]
     axes: tuple[int, ...] | None = None
     shape: Shape | None = None
+    shares: tuple[int, ...] = ()
 
 
 class Architecture(NamedTuple):
@@ -72,7 +74,7 @@ class Architecture(NamedTuple):
     takes_lora: bool = True
 
 
-def _require_supported_options(config: Config, **supported: Any) -> None:
+def require_supported_options(config: Config, **supported: Any) -> None:
     """Raise ValueError if a Hugging Face configuration sets an option to a value other than the one in `supported`."""
     for key, value in supported.items():
         if config.get(key) not in (None, value):
@@ -83,7 +85,7 @@ def _require_supported_options(config: Config, **supported: Any) -> None:
 
 def _read_transformer_options(config: Config) -> dict[str, Any]:
     """Read the hyperparameters common to all transformer architectures from a Hugging Face configuration."""
-    _require_supported_options(
+    require_supported_options(
         config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={}
     )
     activation = config.get("hidden_act", "gelu")
@@ -145,7 +147,7 @@ def _build_roberta(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
 
 
 def _build_mpnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    _require_supported_options(config, relative_attention_num_buckets=RELATIVE_BUCKETS)
+    require_supported_options(config, relative_attention_num_buckets=RELATIVE_BUCKETS)
     net, mappings = _build_bert({**config, "type_vocab_size": 0}, module_names=MPNET_BLOCK, first_position=2)
     bias = TensorMapping("relative_bias", ("encoder.relative_attention_bias.weight",))
     return replace(cast(TextEncoder, net), relative_bias=True), [*mappings, bias]
@@ -159,7 +161,7 @@ def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
 
 
 def _build_vit(config: Config, module_names: Mapping[str, str] = VIT_BLOCK) -> tuple[nn.Layer, list[TensorMapping]]:
-    _require_supported_options(config, num_channels=3)
+    require_supported_options(config, num_channels=3)
     net = VisionTransformer(patch=config["patch_size"], pooling="cls", **_read_transformer_options(config))
     tokens, patches = 1 + (config["image_size"] // net.patch) ** 2, "embeddings.patch_embeddings.projection"
     return net, [
@@ -173,7 +175,7 @@ def _build_vit(config: Config, module_names: Mapping[str, str] = VIT_BLOCK) -> t
 
 
 def _build_dinov2(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    _require_supported_options(config, use_swiglu_ffn=False)
+    require_supported_options(config, use_swiglu_ffn=False)
     hidden = int(config["hidden_size"] * config.get("mlp_ratio", 4))
     net, mappings = _build_vit({"layer_norm_eps": 1e-6, **config, "intermediate_size": hidden}, DINOV2_BLOCK)
     assert isinstance(net, VisionTransformer)
@@ -186,7 +188,7 @@ def _build_dinov2(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
 
 
 def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    _require_supported_options(
+    require_supported_options(
         config, num_channels=3, hidden_act="relu", downsample_in_first_stage=False, downsample_in_bottleneck=False
     )
     mappings = list[TensorMapping]()

@@ -22,7 +22,7 @@ def from_transformers(
     Raise ValueError if a tensor is missing or has the wrong shape.
     """
     weights = {}
-    for name, sources, axes, shape in mappings:
+    for name, sources, axes, shape, _ in mappings:
         if missing := [source for source in sources if source not in tensors]:
             raise InvalidValueError(
                 f"the weights have no floating-point tensor {missing[0]}, which the architecture in config.json "
@@ -44,11 +44,13 @@ def from_transformers(
 def to_transformers(weights: Mapping[str, Array], mappings: Iterable[TensorMapping]) -> dict[str, Array]:
     """Convert sparkdl parameters to tensors with Hugging Face's names and layouts."""
     tensors = dict[str, Array]()
-    for name, sources, axes, shape in mappings:
+    for name, sources, axes, shape, shares in mappings:
         value = weights[name][1:] if name == TOKEN_TABLE else weights[name]
         value = value.reshape(shape or value.shape)
         value = value.transpose(np.argsort(axes).tolist()) if axes else value
-        tensors.update(zip(sources, np.split(np.ascontiguousarray(value), len(sources)), strict=True))
+        ends = np.cumsum(shares or [1] * len(sources))
+        parts = np.split(np.ascontiguousarray(value), len(value) * ends[:-1] // ends[-1])
+        tensors.update(zip(sources, parts, strict=True))
         if name.endswith("/var"):  # PyTorch's BatchNorm also stores a step count
             tensors[sources[0].replace("running_var", "num_batches_tracked")] = np.zeros((), np.int64)
     return tensors

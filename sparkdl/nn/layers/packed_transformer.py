@@ -110,9 +110,13 @@ class PackedTransformer(Layer):
         for mode in str(self.pooling).split("+") if self.pooling != NO_POOLING else ():
             check_choice(owner, "pooling", mode, POOLINGS)
         Dropout(self.dropout)  # checks the rate
+        self._check_heads()
+
+    def _check_heads(self) -> None:
         if self.width % self.heads:
             raise InvalidValueError(
-                f"{owner}: width must be a multiple of heads; got width={self.width} and heads={self.heads}."
+                f"{type(self).__name__}: width must be a multiple of heads; got width={self.width} and "
+                f"heads={self.heads}."
             )
 
     @abstractmethod
@@ -145,6 +149,18 @@ class PackedTransformer(Layer):
         shapes = {"qkv": (d, 3 * d), "out": (d, d), "up": (d, hidden), "down": (hidden, d)}
         return {f"block_{i}/{name}": shape for i in range(self.depth) for name, shape in shapes.items()}
 
+    @property
+    def norm_layer(self) -> Layer:
+        """The normalization of the tokens."""
+        return LayerNorm(self.eps)
+
+    def _has_bias(self, path: str) -> bool:
+        return True
+
+    def _start_pass(self, x: Array, ctx: Ctx) -> TransformerPass:
+        """Return the pass over a chunk of samples, which are sorted by length."""
+        return TransformerPass(self, self._count_tokens(x), ctx)
+
     def list_product_weights(self, in_shape: Shape) -> list[str]:
         return [f"{prefix}/W" for prefix in self.dense_weight_shapes]
 
@@ -161,12 +177,13 @@ class PackedTransformer(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         specs = self._declare_embedding_params(in_shape)
         for path, (inputs, outputs) in self.dense_weight_shapes.items():
-            specs |= {f"{path}/{name}": spec for name, spec in Dense(outputs).declare_params((inputs,)).items()}
+            dense = Dense(outputs, bias=self._has_bias(path))
+            specs |= {f"{path}/{name}": spec for name, spec in dense.declare_params((inputs,)).items()}
             if self.lora_rank:
                 specs[f"{path}/lora_A"] = ParamSpec((inputs, self.lora_rank), LecunUniform())
                 specs[f"{path}/lora_B"] = ParamSpec((self.lora_rank, outputs), Zeros())
         for path in ("norm", *(f"block_{i}/norm{j}" for i in range(self.depth) for j in (1, 2))):
-            specs |= {f"{path}/{name}": spec for name, spec in LayerNorm().declare_params((self.width,)).items()}
+            specs |= {f"{path}/{name}": spec for name, spec in self.norm_layer.declare_params((self.width,)).items()}
         if self.relative_bias:
             specs["relative_bias"] = ParamSpec((RELATIVE_BUCKETS, self.heads), Zeros())
         if self.head is not None:
@@ -182,31 +199,26 @@ class PackedTransformer(Layer):
             total = total.in_series_with(estimate_attention_cost(self.heads, tokens, tokens, self.width))
         return add_memory_cost(self, in_shape, total)
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_SequenceChunk]]]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, list[_SequenceChunk]]]:
         y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _chunk_sequences_by_length(lengths):
             per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
             budget -= self.depth * int(per_token @ lengths[rows])
             seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
-            run = _TransformerPass(
-                self,
-                lengths[rows],
-                _create_chunk_context(ctx, seed, keep_cache=ctx.keep and (budget >= 0 or not chunks)),
-            )
+            keeps = ctx.keep and (budget >= 0 or not chunks)
+            run = self._start_pass(x[rows], _create_chunk_context(ctx, seed, keep_cache=keeps))
             y[run.locate_outputs(rows)] = run.forward(p, self._embed_tokens(p, x[rows]))
             chunks.append(_SequenceChunk(rows, seed, run.tape or None))
-        return y, (x, lengths, chunks)
+        return y, (x, chunks)
 
-    def backward(
-        self, p: Params, cache: tuple[Array, Array, list[_SequenceChunk]], dy: Array, g: Grads, ctx: Ctx
-    ) -> Array:
-        x, lengths, chunks = cache
+    def backward(self, p: Params, cache: tuple[Array, list[_SequenceChunk]], dy: Array, g: Grads, ctx: Ctx) -> Array:
+        x, chunks = cache
         dy = dy.astype(p["norm"]["gamma"].dtype, copy=False)
         dx = np.zeros(x.shape, dy.dtype) if ctx.dx else dy
         lowest = self._find_lowest_trained_block(g, ctx.dx and x.ndim > 2)  # token IDs have no gradient
         for rows, seed, tape in chunks:
-            run = _TransformerPass(self, lengths[rows], _create_chunk_context(ctx, seed, keep_cache=True))
+            run = self._start_pass(x[rows], _create_chunk_context(ctx, seed, keep_cache=True))
             if tape is None:
                 run.forward(p, self._embed_tokens(p, x[rows]))
             else:
@@ -250,7 +262,7 @@ def _bucket_distances(length: int) -> Array:
     return np.asarray(np.where(abs(offset) < 8, abs(offset), np.minimum(far, 15)) + 16 * (offset > 0))
 
 
-class _TransformerPass:
+class TransformerPass:
     """Runs a transformer forward and backward on part of a batch: non-empty sequences sorted by length.
 
     Each forward step pushes what its gradient needs onto `tape`, and the backward steps pop in reverse order.
@@ -259,7 +271,7 @@ class _TransformerPass:
     def __init__(self, net: PackedTransformer, lengths: Array, ctx: Ctx) -> None:
         self.net, self.lengths, self.ctx = net, lengths, ctx
         self.starts = np.cumsum(lengths) - lengths
-        self.norm = LayerNorm(net.eps)
+        self.norm = net.norm_layer
         self.dropout = Dropout(net.dropout)
         self.activation = _FUSED_ACTIVATIONS[net.activation]
         self.tape = list[Any]()
@@ -349,7 +361,7 @@ class _TransformerPass:
 
     def _apply_dense(self, p: Params, x: Array) -> Array:
         """Apply a dense layer with its LoRA adapter and its output scale, if it has them."""
-        y = self._apply_layer(Dense(len(p["b"])), p, x)
+        y = self._apply_layer(Dense(p["W"].shape[1], bias="b" in p), p, x)
         if self.net.lora_rank:
             low = LORA_SCALE * matmul(x, p["lora_A"])
             add_matmul(low, p["lora_B"], y)
@@ -364,7 +376,7 @@ class _TransformerPass:
             add_gradient(get_accumulator(g, "scale"), np.einsum("td,td->d", dy, self.tape.pop()))
             dy = dy * p["scale"]
         adapter = self.tape.pop() if self.net.lora_rank else None
-        dense = Dense(len(p["b"]), bias=needs_gradient(g, "b"))
+        dense = Dense(p["W"].shape[1], bias="b" in p and needs_gradient(g, "b"))
         dx = dense.backward(p, self.tape.pop(), dy, g, self.ctx._replace(dx=needs_dx))
         if adapter is not None:
             x, low = adapter
