@@ -88,6 +88,10 @@ class Int8Matrix:
         """The number of weights, K * M."""
         return math.prod(self.shape)
 
+    def multiply(self, x: Array, bias: Array | None) -> Array:
+        """Compute x @ W + bias (R, M) for x (R, K)."""
+        return matmul_int8(x, self, bias)
+
     def __mul__(self, factors: Array) -> Int8Matrix:
         """Multiply each column by one of the factors (M,), without rounding the weights again."""
         return replace(self, scale=(self.scale * factors).astype(self.dtype))
@@ -108,7 +112,7 @@ def has_int8_kernel(dtype: Any) -> bool:
 
 def apply_linear(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> Array:
     """Compute x @ W + bias (R, M) for x (R, K) and float or int8 weights W (K, M)."""
-    return matmul_int8(x, W, bias) if isinstance(W, Int8Matrix) else matmul(x, W, bias=bias)
+    return W.multiply(x, bias) if isinstance(W, Int8Matrix) else matmul(x, W, bias=bias)
 
 
 @dispatch_to("sparkdl.ops.fast.int8")

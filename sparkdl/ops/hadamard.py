@@ -1,0 +1,47 @@
+"""Int8 products of rotated operands, for inputs with outliers (Ashkboos et al. 2025, arXiv:2501.02625).
+
+With an orthogonal H, x W = (x H)(H' W). A Hadamard matrix spreads each outlier over its block, so that the row's
+quantization steps become finer.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from typing_extensions import Self
+
+from sparkdl._typing import Array
+from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.ops.matmul import matmul
+
+BLOCK = 64
+
+
+@dataclass(frozen=True, eq=False)
+class RotatedInt8Matrix(Int8Matrix):
+    """The quantized H' W of weights W (K, M), which multiplies like W."""
+
+    @classmethod
+    def quantize(cls, W: Array) -> Self:
+        return super().quantize(rotate_blocks(W.T).T)
+
+    def multiply(self, x: Array, bias: Array | None) -> Array:
+        return super().multiply(rotate_blocks(x), bias)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
+        return rotate_blocks(super().__array__(dtype).T).T
+
+
+def rotate_blocks(x: Array) -> Array:
+    """Return x H for x (R, K), which is its own inverse. H has blocks of 64, or of a power of two that divides K."""
+    size = int(np.gcd(x.shape[1], BLOCK))
+    return matmul(x.reshape(-1, size), _build_hadamard(size, x.dtype)).reshape(x.shape)
+
+
+@functools.cache
+def _build_hadamard(size: int, dtype: np.dtype[Any]) -> Array:
+    signs = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]])] * (size.bit_length() - 1), np.ones((1, 1)))
+    return np.asarray(signs / np.sqrt(size), dtype)

@@ -1,0 +1,103 @@
+"""Chats as the tokens that a language model reads, by the model's own template."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import operator
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import DataError
+from sparkdl.pretrained._extra import import_optional_module
+
+Message = Mapping[str, str]  # with the keys "role" and "content"
+
+
+@dataclass(frozen=True)
+class ChatFormat:
+    """A tokenizer with its chat template.
+
+    Args:
+        definition: Content of the model's tokenizer.json.
+        template: The Jinja template, which is rendered in Jinja's sandbox.
+        special_tokens: The template's variables, such as `bos_token`.
+        stops: IDs of the tokens that end an answer.
+    """
+
+    definition: str = field(repr=False)
+    template: str = field(repr=False)
+    special_tokens: Mapping[str, str]
+    stops: tuple[int, ...]
+
+    def encode_prompt(self, messages: Sequence[Message]) -> list[int]:
+        """Return the token IDs of a chat up to the start of the next answer."""
+        return self._encode(self._render(messages, awaits_answer=True))
+
+    def encode_example(self, messages: Sequence[Message]) -> Array:
+        """Return the input of `TextDecoder`, in which each answer and the token that ends it are marked.
+
+        Each answer starts a new token, as it does in generation. The tokens after the last answer are left out.
+        """
+        text = self._render(messages, awaits_answer=False)
+        ids = list[int]()
+        end = 0
+        for i, message in enumerate(messages):
+            if message["role"] == "assistant":
+                prompt = self._render(messages[:i], awaits_answer=True)
+                start = sum(itertools.takewhile(bool, map(operator.eq, text, prompt)))  # their common characters
+                ids += [token + 1 for token in self._encode(text[end:start])]
+                end = self._find_end(text, start, message["content"].strip())
+                ids += [-token - 1 for token in self._encode(text[start:end])]
+        if not ids:
+            raise DataError('A chat needs a message of the role "assistant" to learn from; got none. Add an answer.')
+        return np.array(ids, np.int32)
+
+    def decode(self, ids: Sequence[int]) -> str:
+        """Return the text of generated tokens, without special ones."""
+        return str(_load_tokenizer(self.definition).decode(ids))
+
+    def _find_end(self, text: str, start: int, answer: str) -> int:
+        """Return the position in `text` after the token that ends the answer."""
+        first = text.find(answer, start)
+        stops = map(_load_tokenizer(self.definition).id_to_token, self.stops)
+        ends = [at + len(stop) for stop in stops if (at := text.find(stop, first + len(answer))) >= 0]
+        if first < 0 or not ends:
+            raise DataError(
+                f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
+                "Choose an instruction-tuned model, or remove the template's own markup from the answer."
+            )
+        return min(ends)
+
+    def _encode(self, text: str) -> list[int]:
+        return list(_load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
+
+    def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
+        options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
+        return str(_compile_template(self.template).render(messages=list(messages), **options))
+
+
+@functools.lru_cache(4)
+def _load_tokenizer(definition: str) -> Any:
+    tokenizer = import_optional_module("tokenizers").Tokenizer.from_str(definition)
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    return tokenizer
+
+
+@functools.lru_cache(4)
+def _compile_template(template: str) -> Any:
+    """Compile a template with the settings of transformers. It gets no clock, so that a fit can be repeated."""
+    sandbox = import_optional_module("jinja2.sandbox").ImmutableSandboxedEnvironment
+    environment = sandbox(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
+    environment.filters["tojson"] = functools.partial(json.dumps, ensure_ascii=False)
+    return environment.from_string(template, globals={"raise_exception": _refuse_chat})
+
+
+def _refuse_chat(reason: str) -> NoReturn:
+    raise DataError(f"The model's chat template refuses a chat: {reason}")

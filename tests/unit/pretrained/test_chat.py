@@ -1,0 +1,58 @@
+"""Chats become the tokens that transformers gives, with their answers marked."""
+
+from dataclasses import replace
+
+import pytest
+
+from sparkdl.errors import DataError
+from sparkdl.pretrained.chat import ChatFormat
+
+transformers = pytest.importorskip("transformers")
+
+pytestmark = pytest.mark.long
+
+
+def make_chat(*contents):
+    return [{"role": ("user", "assistant")[i % 2], "content": content} for i, content in enumerate(contents)]
+
+
+@pytest.fixture(scope="module")
+def tokenizer():
+    return transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+
+
+@pytest.fixture(scope="module")
+def chats(tokenizer):
+    definition = tokenizer.backend_tokenizer.to_str()
+    return ChatFormat(definition, tokenizer.chat_template, tokenizer.special_tokens_map, (tokenizer.eos_token_id,))
+
+
+@pytest.mark.parametrize("answer", ["Rome.", "", "Né à 東京 {{ 1 + 1 }}", "Stop with <|im_end|> here"])
+def test_only_the_answers_and_their_ends_are_marked(tokenizer, chats, answer):
+    messages = make_chat("Where?", answer, "Why?", "Because.")
+    example = chats.encode_example(messages)
+    expected = tokenizer.apply_chat_template(messages, return_dict=False)
+    assert (abs(example) - 1).tolist() == expected[:-1]  # without the last line break
+    assert tokenizer.decode(-example[example < 0] - 1) == f"{answer}<|im_end|>Because.<|im_end|>"
+    prompt = tokenizer.apply_chat_template(messages[:3], add_generation_prompt=True, return_dict=False)
+    assert chats.encode_prompt(messages[:3]) == prompt
+
+
+def test_a_template_cannot_reach_python_objects(chats):
+    from jinja2.exceptions import SecurityError
+
+    with pytest.raises(SecurityError):
+        replace(chats, template="{{ messages.__class__.__name__ }}").encode_prompt(make_chat("Hi"))
+
+
+@pytest.mark.parametrize(
+    ("template", "contents", "message"),
+    [
+        ("{{ raise_exception('Roles must alternate') }}", ["Hi", "Ho"], "must alternate"),
+        ("{% for m in messages %}{{ m.content }}{% endfor %}", ["Hi", "Ho"], "a token that ends it"),
+        ("{{ messages[0].content }}", ["Hi"], "Add an answer"),
+    ],
+)
+def test_chats_that_cannot_be_learned_are_refused(chats, template, contents, message):
+    with pytest.raises(DataError, match=message):
+        replace(chats, template=template).encode_example(make_chat(*contents))
