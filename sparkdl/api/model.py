@@ -34,6 +34,7 @@ from sparkdl.data.text.encoders import (
     quantize_frozen_encoders,
     restore_encoders,
     set_encoder_precision,
+    set_generation_options,
 )
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
@@ -165,6 +166,7 @@ class TrainedModel:
                 A tagger gives a list of tags for a list of words or steps. For a string it gives a list of entities,
                 each a dict with "label", "start", "end", "text" and "score".
                 A PyTorch module with one class per position gives a list for each row.
+                A language model gives the text of its answer, or None if the prompt is missing or too long.
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
@@ -555,12 +557,16 @@ class TrainedModel:
         Raises:
             ConfigError: If the column has no pretrained encoder.
         """
+        if self.data.spec.has_answers:
+            raise ConfigError("A language model has no encoder. To export the model, call save_pretrained.")
         encoder = embeddings.get_encoder(self._scorer, column)
         if encoder.head:
             log.warning("the encoder lacks the head that predicts %r. save_pretrained keeps it", self.data.spec.label)
         return encoder.remove_head()
 
-    def save_pretrained(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+    def save_pretrained(
+        self, path: str | os.PathLike[str], *, overwrite: bool = False, adapter_only: bool = False
+    ) -> None:
         """Write a fine-tuned pretrained model with its head, as a folder that transformers' `pipeline` loads.
 
         The folder also has the class names, and the tokenizer or the image processor. LoRA adapters are merged.
@@ -568,11 +574,12 @@ class TrainedModel:
         Args:
             path: Local path or URL of the folder.
             overwrite: Replace an existing exported model, once the new one is completely written.
+            adapter_only: For a language model, write only the adapters, which `peft.PeftModel.from_pretrained` loads.
 
         Raises:
             ConfigError: If the network is not a pretrained model, or the path exists and may not be replaced.
         """
-        EXPORTERS["transformers"](self._scorer, path, overwrite)
+        EXPORTERS["transformers"](self._scorer, path, overwrite, adapter_only)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.
@@ -647,6 +654,28 @@ class TrainedModel:
                 "convolution."
             )
         return replace(self, model=model, params=params, data=data, verdict=None)
+
+    def with_generation(
+        self, *, max_new_tokens: int | None = None, temperature: float | None = None, seed: int | None = None
+    ) -> TrainedModel:
+        """Choose how a language model generates its answers. An omitted argument keeps its value.
+
+        Args:
+            max_new_tokens: Most tokens of an answer, at first 256. A warning counts the answers that are cut.
+            temperature: At first 0, which takes the likeliest token. A positive value divides the logits, and draws
+                among the 50 likeliest tokens.
+            seed: Seed of those draws. A prompt gets the same answer in every call, and its copies get other ones.
+
+        Returns:
+            A new model, which keeps the options when it is saved and served.
+
+        Raises:
+            ConfigError: If the model is not a language model.
+            ValueError: If a value is out of range.
+        """
+        given = {"max_new_tokens": max_new_tokens, "temperature": temperature, "seed": seed}
+        options = {name: value for name, value in given.items() if value is not None}
+        return replace(self, data=set_generation_options(self.data, options))
 
     def with_precision(self, precision: Precision) -> TrainedModel:
         """Choose the precision in which the network and its pretrained encoders score. The weights are unchanged.

@@ -374,3 +374,9 @@ def count_hosts(backend: Backend) -> int:
     """Return the number of hosts that have task slots, or 0 if the backend cannot tell."""
     count = getattr(backend, "count_hosts", None)
     return 0 if count is None else cast(int, count())
+
+
+def find_hidden_memory_limit(backend: Backend) -> int | None:
+    """Return the bytes beyond which a task is killed, if no cgroup or ulimit tells the task, as on YARN."""
+    limit: int | None = getattr(backend, "hidden_memory_limit", None)
+    return limit

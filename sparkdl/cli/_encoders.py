@@ -13,7 +13,8 @@ from sparkdl.cli._image_columns import reads_image_folder
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.config.load import apply_override, parse_file
 from sparkdl.errors import ConfigError, MissingDependencyError
-from sparkdl.pretrained.loading import load_from_source
+from sparkdl.pretrained.decoders import ANSWERS
+from sparkdl.pretrained.loading import load_from_source, read_architecture
 from sparkdl.pretrained.shipped import ShippedModel, write_archive
 from sparkdl.pretrained.source import HUB_NAME, ModelSource
 
@@ -36,7 +37,7 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
         files: dict[str, bytes] = {}
         try:
             source = ModelSource(name, revision, _contents=files)
-            load_from_source(source)
+            load_from_source(source, head=ANSWERS * (read_architecture(name, revision or "").modality == "chat"))
         except (ConfigError, MissingDependencyError) as e:
             if is_folder and isinstance(e, ConfigError):
                 raise

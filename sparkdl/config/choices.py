@@ -64,9 +64,15 @@ def names_pretrained_model(name: str | None) -> bool:
 
 
 def describe_pretrained(
-    *, tune: Literal["lora", "full"] | None = None, revision: str = "", max_length: int = 0, size: int = 0
+    *,
+    tune: Literal["lora", "full"] | None = None,
+    revision: str = "",
+    max_length: int = 0,
+    size: int = 0,
+    lora_rank: int = 0,
+    max_new_tokens: int = 0,
 ) -> None:
-    """Declare the keys under [model] of a pretrained model. They are arguments of `data.Text` and `data.Image`."""
+    """Declare the keys under [model] of a pretrained model. They are arguments of the kinds Text, Image or Chat."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from sparkdl.codec import FlattenKeysMarker, format_value
 from sparkdl.codec.annotations import ImportedType
 from sparkdl.comm.cost import LinkCost
-from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
+from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig, names_pretrained_model
 from sparkdl.config.retraining import (
     DataQualityChecksConfig,
     LakeConfig,
@@ -19,6 +19,7 @@ from sparkdl.config.retraining import (
     TrainingWindowConfig,
 )
 from sparkdl.data import DataSpec
+from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval, check_fields
 from sparkdl.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_limit
@@ -351,7 +352,9 @@ class Config:
         """
         sources = filter(None, (getattr(self, section) for section in HISTORY_TASKS))
         specs = (describe_histories(source.with_skipped_partitions(self.checks.exclude)) for source in sources)
-        return next((spec.with_version_of(self.data.spec) for spec in specs), self.data.spec)
+        spec = next((spec.with_version_of(self.data.spec) for spec in specs), self.data.spec)
+        name = self.model.name
+        return choose_model_task(spec, str(name), self.model.args) if names_pretrained_model(name) else spec
 
     def resolve_task(self) -> Task:
         """Return the task that the configuration trains.

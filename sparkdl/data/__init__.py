@@ -28,6 +28,7 @@ from sparkdl.data.tabular.column_types import (
 )
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.kinds.categories import Words
+from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.vision.augment import (
@@ -48,6 +49,7 @@ __all__ = [
     "BatchPlan",
     "Categories",
     "Category",
+    "Chat",
     "ColorJitter",
     "Cutout",
     "DataFiles",

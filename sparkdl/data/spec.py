@@ -30,6 +30,7 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
 TAGGING = "tagging"  # the task whose labels are lists, with one class per step
+GENERATION = "generation"  # the task whose labels are the answers of a language model
 SCALING = ("scale", "standardize", "mean", "std")
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
@@ -111,8 +112,8 @@ class DataSpec:
             collects all tags.
         spaced_tags: Whether spaces separate the tags in a string without "|", ";" or ",". By default, `fit` detects it.
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "tagging",
-            "text_pairs", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It selects the default
-            loss. The first two yield to the task that a loss implies.
+            "text_pairs", "generation", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It
+            selects the default loss. The first two yield to the task that a loss implies.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -393,6 +394,11 @@ class DataSpec:
     def has_steps(self) -> bool:
         """Whether the label is a list with one class per word or time step."""
         return self.task_name == TAGGING
+
+    @property
+    def has_answers(self) -> bool:
+        """Whether the label is the answer of a language model."""
+        return self.task_name == GENERATION
 
     @property
     def label_position(self) -> str:

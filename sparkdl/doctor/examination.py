@@ -10,6 +10,7 @@ from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.rendezvous import select_interface_toward_driver
+from sparkdl.backends.spark.allocation import get_task_memory_limit
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.doctor import tasks as spark_tasks
@@ -90,7 +91,7 @@ def _run_host_checks(context: SparkContext, tasks: int) -> list[CheckResult]:
         remedy = "set PYSPARK_PYTHON to an interpreter that exists on every node and matches the driver's version"
         return [CheckResult("Python", "error", value, remedy)]
     driver = HostInfo(**next(inspect_host(())))
-    return check_hosts(facts, driver, spark_tasks.task_cpus(context), spark_tasks.get_task_memory_limit(context))
+    return check_hosts(facts, driver, spark_tasks.task_cpus(context), get_task_memory_limit(context))
 
 
 def _run_network_checks(context: SparkContext, tasks: int, options: TransportOptions) -> list[CheckResult]:

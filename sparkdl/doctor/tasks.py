@@ -29,7 +29,6 @@ T = TypeVar("T")
 
 JOB_S = 60.0  # timeout of a probe job
 SCALE_UP_S = 120.0  # extra time for executors to start under dynamic allocation
-OVERHEAD_MB = 384  # Spark's minimum memory overhead per container
 START_TIMEOUT_S = 30.0  # for executors to register
 
 
@@ -104,17 +103,3 @@ def task_cpus(context: SparkContext) -> float:
     """Return the number of cores per task (spark.task.cpus), as an int if it is whole."""
     cpus = read_task_cpus(context.getConf().get)
     return int(cpus) if cpus.denominator == 1 else float(cpus)
-
-
-def get_task_memory_limit(context: SparkContext) -> int | None:
-    """Return the off-heap memory that YARN or Kubernetes allows per task, or None on other masters."""
-    conf, jvm = context.getConf(), context._jvm
-    if not str(context.master).startswith(("yarn", "k8s")):
-        return None
-    megabytes: Any = jvm.org.apache.spark.network.util.JavaUtils.byteStringAsMb  # type: ignore[union-attr]
-    factor = "0.1" if str(context.master).startswith("yarn") else "0.4"
-    heap = megabytes(conf.get("spark.executor.memory", "1g"))
-    default_overhead = max(OVERHEAD_MB, float(conf.get("spark.executor.memoryOverheadFactor", factor) or factor) * heap)
-    overhead = megabytes(conf.get("spark.executor.memoryOverhead", f"{int(default_overhead)}m"))
-    tasks = max(1, int(conf.get("spark.executor.cores", "1") or 1) // read_task_cpus(conf.get))
-    return int(overhead + megabytes(conf.get("spark.executor.pyspark.memory", "0"))) * (1 << 20) // tasks

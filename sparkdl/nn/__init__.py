@@ -63,6 +63,7 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import AvgPool1D, Conv1D, Conv1DTranspose, MaxPool1D
 from sparkdl.nn.layers.conv3d import AvgPool3D, Conv3D, MaxPool3D
 from sparkdl.nn.layers.cross_attention import CrossAttention
+from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
@@ -108,6 +109,7 @@ from sparkdl.nn.losses.standardized import (
     has_affine_output,
     unwrap_loss,
 )
+from sparkdl.nn.losses.token_mean import TokenMean
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import BatchLossTotals, Model
 from sparkdl.nn.summary import format_parameter_table, summary
@@ -251,7 +253,9 @@ __all__ = [
     "TableEmbedding",
     "Take",
     "Tanh",
+    "TextDecoder",
     "TextEncoder",
+    "TokenMean",
     "TransformerBlock",
     "Triplet",
     "Tweedie",

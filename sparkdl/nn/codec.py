@@ -30,6 +30,7 @@ from sparkdl.nn.layers import (
     conv1d,
     conv3d,
     cross_attention,
+    decoder,
     dense,
     dropout,
     elementwise,
@@ -61,6 +62,7 @@ from sparkdl.nn.losses import (
     regression,
     sampled_softmax,
     standardized,
+    token_mean,
     vector,
 )
 from sparkdl.nn.losses import graph as graph_loss
@@ -109,6 +111,7 @@ LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
     embedding_bag.EmbeddingBag,
     encoders.ImageEncoder,
     encoders.TextEncoder,
+    decoder.TextDecoder,
     text_readers.PairEncoder,
     text_readers.WordEncoder,
     encoders.VisionTransformer,
@@ -170,6 +173,7 @@ LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     focal.Focal,
     pixels.PerPixel,
     pixels.PerStep,
+    token_mean.TokenMean,
     function.FunctionLoss,
     graph_loss.GraphLoss,
     margin.BinaryHinge,

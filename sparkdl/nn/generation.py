@@ -1,13 +1,13 @@
-"""Greedy generation with a decoder, in a batch and with a cache of keys and values."""
+"""Generation with a decoder, in batches and with a cache of keys and values."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import Ctx, Params
 from sparkdl.nn.layers.decoder import DecoderPass, TextDecoder
 from sparkdl.ops.attention import attention
@@ -15,59 +15,103 @@ from sparkdl.ops.vocabulary import iter_logits
 
 Cache = list[Array]  # for each block, the keys and the values (2, N, key_heads, S, d)
 
+CACHE_VALUES = 96 << 20  # of a batch at its start
+CACHE_GROWTH = 64  # positions
+MAX_ROWS = 128
+TOP_K = 50
+
 
 def generate_tokens(
-    net: TextDecoder, p: Params, prompts: Sequence[Sequence[int]], limit: int, stops: Collection[int]
+    net: TextDecoder,
+    p: Params,
+    prompts: Sequence[Sequence[int]],
+    limit: int,
+    stops: Collection[int],
+    temperature: float = 0.0,
+    seed: int = 0,
 ) -> list[list[int]]:
-    """Continue each prompt with the likeliest tokens, until one of the `stops`, which is included, or `limit` tokens.
+    """Continue each prompt until one of the `stops`, which is included, `limit` tokens, or the last position.
 
-    Raises:
-        ValueError: If a prompt is empty, or leaves the model too few positions.
+    With a positive `temperature`, a prompt's draws depend on the seed, the prompt and the number of its earlier copies.
     """
+    copies = Counter[tuple[int, ...]]()
+    rngs = []
+    for prompt in map(tuple, prompts):
+        rngs.append(np.random.default_rng((seed, copies[prompt], *prompt)) if temperature else None)
+        copies[prompt] += 1
     lengths = np.array(list(map(len, prompts)), np.intp)
     answers: list[list[int]] = [[] for _ in prompts]
-    if not prompts:
-        return answers
-    if not 0 < lengths.min() <= lengths.max() <= net.positions - limit:
-        raise InvalidValueError(
-            f"A prompt must have 1 to {net.positions - limit} tokens before an answer of up to {limit}; got "
-            f"{lengths.min()} to {lengths.max()}. Shorten the prompts or the answers."
-        )
-    active = np.argsort(lengths, kind="stable")
-    x = np.zeros((len(prompts), lengths.max() + 1), np.intp)
-    for row, index in zip(x, active, strict=True):
-        row[: lengths[index] + 1] = *np.add(prompts[index], 1), -1  # any answer token makes the last one predict
-    embeddings = p["tokens"]["E"]
-    shape = 2, len(x), net.key_heads, lengths.max() + limit, net.head_size
-    cache = [np.zeros(shape, embeddings.dtype) for _ in range(net.depth)]
-    tokens = _Prefill(net, x, cache).forward(p, embeddings[abs(x[x != 0])])
-    for step in range(limit):
-        for index, token in zip(active, tokens.tolist(), strict=True):
-            answers[index].append(token)
-        goes_on = ~np.isin(tokens, list(stops))
-        if step == limit - 1 or not goes_on.any():
-            break
-        if not goes_on.all():
-            active, tokens = active[goes_on], tokens[goes_on]
-            for i, block in enumerate(cache):
-                cache[i] = block.compress(goes_on, axis=1)
-        tokens = _Step(net, lengths[active] + step, cache).forward(p, embeddings[tokens + 1])
+    for active in _iter_batches(net, lengths):
+        logits, cache = _read_prompts(net, p, [prompts[i] for i in active])
+        for step in range(limit):
+            for index, z in zip(active, logits, strict=True):
+                answers[index].append(_choose_token(z, temperature, rngs[index]))
+            tokens = np.array([answers[index][-1] for index in active])
+            goes_on = ~np.isin(tokens, list(stops)) & (lengths[active] + step < net.positions)
+            if step == limit - 1 or not goes_on.any():
+                break
+            kept = _shrink_cache(cache, goes_on)
+            active = active[kept]
+            logits = _Step(net, lengths[active] + step, cache).forward(p, p["tokens"]["E"][tokens[kept] + 1])
     return answers
 
 
+def _iter_batches(net: TextDecoder, lengths: Array) -> Iterator[Array]:
+    """Yield the indices of each batch by increasing length. The longest prompt decides how many rows fit the cache."""
+    order = np.argsort(lengths, kind="stable")
+    while len(order):
+        row_values = 2 * net.depth * net.key_heads * net.head_size * (lengths[order[-1]] + CACHE_GROWTH)
+        batches = -(-len(order) // np.clip(CACHE_VALUES // row_values, 1, MAX_ROWS))
+        order, batch = np.split(order, [len(order) - len(order) // batches])
+        yield batch
+
+
+def _read_prompts(net: TextDecoder, p: Params, prompts: Sequence[Sequence[int]]) -> tuple[Array, Cache]:
+    """Return the logits (N, V) of the first answer tokens, and the cache. The prompts are sorted by length."""
+    x = np.zeros((len(prompts), len(prompts[-1]) + 1), np.intp)
+    for row, prompt in zip(x, prompts, strict=True):
+        row[: len(prompt) + 1] = *np.add(prompt, 1), -1  # any answer token makes the last one predict
+    embeddings = p["tokens"]["E"]
+    shape = 2, len(x), net.key_heads, x.shape[1] + CACHE_GROWTH, net.head_size
+    cache = [np.zeros(shape, embeddings.dtype) for _ in range(net.depth)]
+    return _Prefill(net, x, cache).forward(p, embeddings[abs(x[x != 0])]), cache
+
+
+def _choose_token(logits: Array, temperature: float, rng: np.random.Generator | None) -> int:
+    if rng is None:
+        return int(logits.argmax())
+    likely = np.sort(np.argpartition(-logits, min(TOP_K, len(logits)) - 1)[:TOP_K])
+    return int(likely[np.argmax(logits[likely] + temperature * rng.gumbel(size=len(likely)))])
+
+
+def _shrink_cache(cache: Cache, goes_on: Array) -> Array:
+    """Move the last rows into the places of finished ones, in place. Return the former index of each remaining row."""
+    kept = np.arange(np.count_nonzero(goes_on))
+    gaps = np.flatnonzero(~goes_on[kept])
+    kept[gaps] = len(kept) + np.flatnonzero(goes_on[len(kept) :])
+    for i, block in enumerate(cache):
+        block[:, gaps] = block[:, kept[gaps]]
+        cache[i] = block[:, : len(kept)]
+    return kept
+
+
 class _Prefill(DecoderPass):
-    """Fills the cache with the prompts, and returns the first token of each answer."""
+    """Fills the cache with the prompts, and returns the logits of each answer's first token."""
 
     def __init__(self, net: TextDecoder, x: Array, cache: Cache, first_positions: Array | int = 0) -> None:
         super().__init__(net, x, Ctx(keep=False), first_positions)
-        self.blocks = iter(cache)
         samples, steps = np.nonzero(x)
         self.slots = samples, slice(None), steps + first_positions
+        if self.slots[2].max() >= cache[0].shape[3]:
+            for i, block in enumerate(cache):
+                cache[i] = np.pad(block, [(0, CACHE_GROWTH * (axis == 3)) for axis in range(5)])
+        self.blocks = iter(cache)
 
     def _store(self, k: Array, v: Array) -> Array:
         """Write the tokens' keys and values to the cache of the next block, and return that cache."""
         block = next(self.blocks)
-        block[0][self.slots], block[1][self.slots] = k, v
+        block[0][self.slots] = k
+        block[1][self.slots] = v
         return block
 
     def _attend(self, q: Array, k: Array, v: Array) -> Array:
@@ -75,11 +119,11 @@ class _Prefill(DecoderPass):
         return super()._attend(q, k, v)
 
     def _apply_head(self, p: Params, y: Array) -> Array:
-        return np.concatenate([z.argmax(axis=1) for _, z in iter_logits(y, self.net.get_output_table(p))])
+        return np.concatenate([z for _, z in iter_logits(y, self.net.get_output_table(p))])
 
 
 class _Step(_Prefill):
-    """Reads one token of each sample at `positions`, and returns the next ones."""
+    """Reads one token of each sample at `positions`, and returns the logits of the next ones."""
 
     def __init__(self, net: TextDecoder, positions: Array, cache: Cache) -> None:
         super().__init__(net, np.ones((len(positions), 1), np.intp), cache, positions)

@@ -31,23 +31,29 @@ def require_memory(
     where: str,
     columns: Mapping[str, object] | None = None,
     advice: str = "",
+    is_resizable: bool = True,
 ) -> None:
     """Raise ConfigError, with sizes that would fit, if `estimate(model)` exceeds `available` bytes.
 
     `where` names the machine, `columns` holds the encoding of each tabular column, and `advice` ends the message.
+    Unless the model `is_resizable`, that advice is the only remedy.
     """
     needs = estimate(model)
     if sum(needs.values()) <= available:
         return
     parts = ", ".join(f"{purpose} {format_bytes(size)}" for purpose, size in needs.items())
+    problem = (
+        f"The model needs at least {format_bytes(sum(needs.values()))} of memory {where} ({parts}), but "
+        f"{format_bytes(available)} is available."
+    )
+    if not is_resizable:
+        raise ConfigError(f"{problem} {advice}")
     largest = max(model.layout.segments, key=lambda segment: segment.stop - segment.start)
     sizes = _find_sizes_that_fit(model, lambda smaller: sum(estimate(smaller).values()), available // HEADROOM)
     changes = [_describe_change(model, columns or {}, old, new) for old, new in sizes.items()]
     remedy = f"It fits if you lower {', and '.join(changes)}." if changes else "Use a smaller model."
     raise ConfigError(
-        f"The model needs at least {format_bytes(sum(needs.values()))} of memory {where} ({parts}), but "
-        f"{format_bytes(available)} is available. Its largest parameter is {largest.name}, of shape {largest.shape}. "
-        f"{remedy} {advice}".rstrip()
+        f"{problem} Its largest parameter is {largest.name}, of shape {largest.shape}. {remedy} {advice}".rstrip()
     )
 
 

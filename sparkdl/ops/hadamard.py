@@ -26,7 +26,9 @@ class RotatedInt8Matrix(Int8Matrix):
 
     @classmethod
     def quantize(cls, W: Array) -> Self:
-        return super().quantize(rotate_blocks(W.T).T)
+        size = int(np.gcd(len(W), BLOCK))
+        rotated = _build_hadamard(size, W.dtype) @ W.reshape(-1, size, W.shape[1])
+        return super().quantize(rotated.reshape(W.shape))
 
     def multiply(self, x: Array, bias: Array | None) -> Array:
         return super().multiply(rotate_blocks(x), bias)

@@ -37,10 +37,10 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         ConfigError: If the model cannot be benchmarked, or one of its layers does not fit a task's memory.
     """
     # The Connect-only client package cannot import these.
+    from sparkdl.backends.spark.allocation import get_task_memory_limit
     from sparkdl.backends.spark.classic.backend import SparkBackend
     from sparkdl.doctor.tasks import (
         count_running_tasks,
-        get_task_memory_limit,
         inspect_executors,
         run_in_spark_tasks,
         run_network_probe,

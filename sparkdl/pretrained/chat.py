@@ -6,10 +6,12 @@ import functools
 import itertools
 import json
 import operator
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
+import jinja2.sandbox
 import numpy as np
 
 from sparkdl._typing import Array
@@ -60,12 +62,12 @@ class ChatFormat:
 
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of generated tokens, without special ones."""
-        return str(_load_tokenizer(self.definition).decode(ids))
+        return str(load_tokenizer(self.definition).decode(ids))
 
     def _find_end(self, text: str, start: int, answer: str) -> int:
         """Return the position in `text` after the token that ends the answer."""
         first = text.find(answer, start)
-        stops = map(_load_tokenizer(self.definition).id_to_token, self.stops)
+        stops = map(load_tokenizer(self.definition).id_to_token, self.stops)
         ends = [at + len(stop) for stop in stops if (at := text.find(stop, first + len(answer))) >= 0]
         if first < 0 or not ends:
             raise DataError(
@@ -75,15 +77,19 @@ class ChatFormat:
         return min(ends)
 
     def _encode(self, text: str) -> list[int]:
-        return list(_load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
+        return list(load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
 
     def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
         options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
-        return str(_compile_template(self.template).render(messages=list(messages), **options))
+        try:
+            return str(_compile_template(self.template).render(messages=list(messages), **options))
+        except (jinja2.TemplateError, TypeError, ArithmeticError) as e:
+            raise DataError(f"The model's chat template fails on a chat ({type(e).__name__}: {e}).") from e
 
 
 @functools.lru_cache(4)
-def _load_tokenizer(definition: str) -> Any:
+def load_tokenizer(definition: str) -> Any:
+    """Return the tokenizer of a tokenizer.json, without truncation and padding."""
     tokenizer = import_optional_module("tokenizers").Tokenizer.from_str(definition)
     tokenizer.no_truncation()
     tokenizer.no_padding()
@@ -93,9 +99,10 @@ def _load_tokenizer(definition: str) -> Any:
 @functools.lru_cache(4)
 def _compile_template(template: str) -> Any:
     """Compile a template with the settings of transformers. It gets no clock, so that a fit can be repeated."""
-    sandbox = import_optional_module("jinja2.sandbox").ImmutableSandboxedEnvironment
+    sandbox = jinja2.sandbox.ImmutableSandboxedEnvironment
     environment = sandbox(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
     environment.filters["tojson"] = functools.partial(json.dumps, ensure_ascii=False)
+    template = re.sub(r"(\{%-?\s*(?:end)?)generation\b", r"\1with", template)  # transformers' mark of an answer
     return environment.from_string(template, globals={"raise_exception": _refuse_chat})
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE
-from sparkdl.pretrained.architectures import Config, TensorMapping, require_supported_options
+from sparkdl.pretrained.architectures import Architecture, Config, TensorMapping, require_supported_options
 
-FAMILIES = {"llama": {}, "qwen2": {"qkv_bias": True}, "qwen3": {"head_norms": True}}  # by model_type
+ANSWERS = "answers"  # the `Encoder.head` of a language model
 LLAMA_3_SCALING = ("factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
 DENSE_MODULES = {
     "qkv": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
@@ -21,11 +20,6 @@ HEAD_NORM_MODULES = {"query_norm": "self_attn.q_norm", "key_norm": "self_attn.k_
 
 def build_decoder(config: Config) -> tuple[TextDecoder, list[TensorMapping]]:
     """Return the network of a config.json, and its tensors. Raise ValueError for a setting that is not supported."""
-    if config.get("model_type") not in FAMILIES:
-        raise InvalidValueError(
-            f"a language model's model_type must be one of {', '.join(FAMILIES)}; got {config.get('model_type')!r}. "
-            "Choose another model"
-        )
     switched_off = dict.fromkeys(("attention_bias", "mlp_bias", "use_sliding_window", "rope_interleaved"), False)
     require_supported_options(config, hidden_act="silu", quantization_config={}, **switched_off)
     rotary = {**config, **(config.get("rope_scaling") or {}), **(config.get("rope_parameters") or {})}
@@ -46,7 +40,8 @@ def build_decoder(config: Config) -> tuple[TextDecoder, list[TensorMapping]]:
         rotary_base=float(rotary.get("rope_theta", 10_000)),
         rotary_scaling=tuple(float(rotary[key]) for key in LLAMA_3_SCALING if is_scaled),
         tied=config.get("tie_word_embeddings", False),
-        **FAMILIES[config["model_type"]],  # type: ignore[arg-type]
+        qkv_bias=config["model_type"] == "qwen2",
+        head_norms=config["model_type"] == "qwen3",
     )
     return net, _map_tensors(net)
 
@@ -70,3 +65,9 @@ def _map_tensors(net: TextDecoder) -> list[TensorMapping]:
             if name == "qkv" and net.qkv_bias:
                 mappings.append(TensorMapping(f"block_{i}/qkv/b", biases, shares=shares))
     return mappings
+
+
+DECODERS = {  # by the model_type in config.json
+    family.lower(): Architecture(f"{family}ForCausalLM", "", "chat", build_decoder)
+    for family in ("Llama", "Qwen2", "Qwen3")
+}

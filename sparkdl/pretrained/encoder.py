@@ -22,6 +22,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
+from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.transforms.fold import fuse_sublayers
 from sparkdl.nn.transforms.quantize import quantize_weights
@@ -29,10 +30,13 @@ from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained import heads
+from sparkdl.pretrained._chat_config import build_chat_format
 from sparkdl.pretrained._image_config import PREPROCESSOR, ROUND_OFFSET, describe_stretching
 from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
+from sparkdl.pretrained.chat import ChatFormat
+from sparkdl.pretrained.decoders import ANSWERS, DECODERS, build_decoder
 from sparkdl.pretrained.images import ImageProcessor, describe_processor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
@@ -47,6 +51,7 @@ from sparkdl.storage.tensors import select_and_strip_prefix
 log = logging.getLogger(__name__)
 
 CONFIG = "config.json"
+ADAPTER_CONFIG = "adapter_config.json"
 FORMAT_VERSION = 1
 LORA_RANK = 8
 TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
@@ -69,12 +74,13 @@ class Encoder:
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
         precision: The precision of the matrix products. A model sets that of its encoders.
         head: "texts", "words" or "images" if the network is transformers' classifier of those without its last layer.
+            A language model has the head "answers".
         output_layer: That last layer, if the checkpoint has one. It is not stored.
     """
 
     name: str
     revision: str
-    net: TextEncoder | ImageEncoder = field(repr=False)
+    net: TextEncoder | ImageEncoder | TextDecoder = field(repr=False)
     processor: Tokenizer | ImageProcessor
     configs: Mapping[str, Any] = field(repr=False)
     weights: Mapping[str, Any] = field(default_factory=dict, repr=False)
@@ -84,8 +90,10 @@ class Encoder:
     output_layer: heads.OutputLayer | None = field(default=None, kw_only=True, repr=False)
 
     @property
-    def modality(self) -> Literal["text", "image"]:
-        """The encoder's input type: "text" or "image"."""
+    def modality(self) -> Literal["text", "image", "chat"]:
+        """The encoder's input type: "text" or "image", or "chat" for a language model."""
+        if self.head == ANSWERS:
+            return "chat"
         return "text" if isinstance(self.processor, Tokenizer) else "image"
 
     @property
@@ -102,10 +110,20 @@ class Encoder:
     @property
     def tensor_mappings(self) -> list[TensorMapping]:
         """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
+        if self.head == ANSWERS:
+            return build_decoder(self.configs[CONFIG])[1]
         config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
         _, mappings = ARCHITECTURES[config["model_type"]].build(config)
         head = heads.map_hidden_layer(heads.get_layout(config, self.head)) if self.head else build_head(self.configs)[1]
         return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in (*mappings, *head)]
+
+    @property
+    def chat_format(self) -> ChatFormat:
+        """How a language model reads a chat.
+
+        :meta private:
+        """
+        return build_chat_format(cast(Tokenizer, self.processor).definition, self.configs)
 
     @cached_property
     def _packed_weights(self) -> PackedWeights:
@@ -192,7 +210,7 @@ class Encoder:
                 add_rows(min(step, len(x) - start))
         return y
 
-    def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder:
+    def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder | TextDecoder:
         """Return the encoder's network as a layer for fine-tuning.
 
         Args:
@@ -207,7 +225,7 @@ class Encoder:
         check_choice("Encoder.to_finetuning_layer", "tune", tune, ("frozen", "lora", "full"))
         if tune != "lora":
             return self.net
-        if isinstance(self.net, TextEncoder):
+        if not isinstance(self.net, ImageEncoder):
             return replace(self.net, lora_rank=TAGGER_LORA_RANK if self.head == "words" else LORA_RANK)
         if isinstance(self.net.body, VisionTransformer):
             return replace(self.net, body=replace(self.net.body, lora_rank=LORA_RANK))
@@ -279,7 +297,7 @@ class Encoder:
         """
         config = self.configs[CONFIG]
         tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
-        names = {"architectures": [ARCHITECTURES[config["model_type"]].model_class]}
+        names = {"architectures": [(ARCHITECTURES | DECODERS)[config["model_type"]].model_class]}
         self._publish(os.fspath(path), {**config, **names}, tensors, overwrite)
 
     def export_with_head(self, path: str | os.PathLike[str], output: heads.OutputLayer, overwrite: bool) -> None:
@@ -294,10 +312,6 @@ class Encoder:
         self._publish(os.fspath(path), heads.describe_head(config, self.head, output), tensors, overwrite)
 
     def _publish(self, path: str, config: Mapping[str, Any], tensors: Mapping[str, Array], overwrite: bool) -> None:
-        files = open_session_filesystem(path) if is_remote(path) else LocalFiles()
-        if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
-            raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
-        Location(files, path).require_replaceable()
         configs = {**self.configs, CONFIG: {key: config[key] for key in config if key not in ("dtype", "torch_dtype")}}
         if isinstance(self.processor, Tokenizer):  # a stored encoder may have been trained without these options
             applied = {key: getattr(self.processor, key) for key in ("truncation_side", "split_special_tokens")}
@@ -314,7 +328,7 @@ class Encoder:
         for folder in set(map(_get_folder, tensors)):
             own = {name.removeprefix(folder): value for name, value in tensors.items() if _get_folder(name) == folder}
             contents[folder + WEIGHTS] = save(own, metadata={"format": "pt"})
-        publish_folder(files, path, contents, overwrite)
+        publish_model(path, contents, overwrite)
 
     def to_tensors(self) -> dict[str, Array]:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""
@@ -347,7 +361,9 @@ class Encoder:
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
             net: Any = nn.decode_layer(record["net"])
             settings = record["processor"]
-            processor = Tokenizer(**settings) if isinstance(net, TextEncoder) else ImageProcessor._from_record(settings)
+            processor = (
+                ImageProcessor._from_record(settings) if isinstance(net, ImageEncoder) else Tokenizer(**settings)
+            )
             weights: dict[str, Any] = select_and_strip_prefix("weights/", tensors)
             weights |= {
                 name: Int8Matrix.from_quantized(weights[name], scale)
@@ -376,6 +392,16 @@ class Encoder:
 
     def _dequantize_weights(self) -> dict[str, Array]:
         return {name: np.asarray(value) for name, value in self._require_weights().items()}
+
+
+def publish_model(path: str, contents: Mapping[str, bytes], overwrite: bool) -> None:
+    """Write the files of an exported model or adapter. `overwrite` replaces only an earlier export of the same kind."""
+    files = open_session_filesystem(path) if is_remote(path) else LocalFiles()
+    marker = ADAPTER_CONFIG if ADAPTER_CONFIG in contents else CONFIG
+    if files.exists(path) and not (overwrite and files.exists(f"{path}/{marker}")):
+        raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
+    Location(files, path).require_replaceable()
+    publish_folder(files, path, contents, overwrite)
 
 
 def _select_single_column(values: Any) -> Any:

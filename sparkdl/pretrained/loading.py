@@ -3,24 +3,34 @@
 from __future__ import annotations
 
 import functools
+import math
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.limits import format_bytes
+from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
 from sparkdl.pretrained import _dinov2, _sentence_config, heads, timm
+from sparkdl.pretrained._chat_config import read_chat_files
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
 from sparkdl.pretrained.architectures import ARCHITECTURES, Architecture
+from sparkdl.pretrained.chat import load_tokenizer
+from sparkdl.pretrained.decoders import ANSWERS, DECODERS
 from sparkdl.pretrained.encoder import CONFIG, Encoder
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, from_transformers
+from sparkdl.resources import available_memory
 
+FAMILIES = ARCHITECTURES | DECODERS
+WEIGHT_COPIES = 2  # that the driver holds at least: the loaded weights, and the parameter vector
+CHAT_LENGTH = 1024  # the default max_length of a language model
 MIN_LENGTH = 3  # two special tokens and one of the text
 
 
@@ -81,7 +91,7 @@ def read_model_config(name: str, revision: str = "") -> dict[str, Any]:
 def read_architecture(name: str, revision: str = "") -> Architecture:
     """Return the family of a model. The Hub is asked once per process."""
     read = read_model_config if os.path.isdir(name) else _read_cached_config
-    return ARCHITECTURES[read(name, revision)["model_type"]]
+    return FAMILIES[read(name, revision)["model_type"]]
 
 
 _read_cached_config = functools.cache(read_model_config)
@@ -103,8 +113,12 @@ def _load_encoder(
 ) -> Encoder:
     """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
     configs = _read_config(source, image_size)
-    architecture = ARCHITECTURES[configs[CONFIG]["model_type"]]
+    architecture = FAMILIES[configs[CONFIG]["model_type"]]
     body, _ = architecture.build(configs[CONFIG])
+    if isinstance(body, TextDecoder) and head == ANSWERS:
+        return _load_language_model(source, configs, body, max_length)
+    if isinstance(body, TextDecoder):
+        raise InvalidValueError("it is a language model. Pass it to sparkdl.fit as the network, or to from_pretrained")
     if head:
         body = heads.add_head(body, heads.get_layout(configs[CONFIG], head))
     text_options = {"max_length": max_length, "prompt": prompt}
@@ -133,6 +147,26 @@ def _load_encoder(
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler, output_layer=output_layer)
 
 
+def _load_language_model(
+    source: ModelSource, configs: dict[str, Any], net: TextDecoder, max_length: int | None
+) -> Encoder:
+    max_length = max_length or min(CHAT_LENGTH, net.positions)
+    specs = net.declare_params((max_length,))
+    nbytes = 4 * sum(math.prod(spec.shape) for spec in specs.values())
+    with suppress(OSError):  # the platform does not report free memory
+        if WEIGHT_COPIES * nbytes > (free := available_memory()):
+            raise ConfigError(
+                f"Loading {source.name!r} needs {format_bytes(WEIGHT_COPIES * nbytes)} of memory on the driver, but "
+                f"{format_bytes(free)} is available. Raise spark.driver.memoryOverhead, or choose a smaller model."
+            )
+    definition, chat_configs = read_chat_files(source, configs[CONFIG])
+    if (size := load_tokenizer(definition).get_vocab_size()) > net.vocabulary:
+        raise InvalidValueError(f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
+    encoder = Encoder(source.name, "", net, Tokenizer(definition, max_length), configs | chat_configs, head=ANSWERS)
+    weights = from_transformers(source.read_weights(), encoder.tensor_mappings, specs)
+    return replace(encoder, revision=source.revision, weights=weights)
+
+
 def _normalize_tensor_name(name: str, prefix: str) -> str:
     """Convert a checkpoint's tensor name to the standard Hugging Face name for the base model.
 
@@ -148,15 +182,18 @@ def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
         raise InvalidValueError(f"the model has no {CONFIG}. Check the model's name or folder")
     if config.get("architecture") in timm.RESNETS:
         return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config, image_size=image_size), strict=True))
-    if config.get("model_type") not in ARCHITECTURES:
+    if config.get("model_type") not in FAMILIES:
         raise InvalidValueError(
             f"the architecture {config.get('architecture') or config.get('model_type')!r} is not supported. Choose a "
-            f"model of type {', '.join(ARCHITECTURES)}, or timm's {', '.join(timm.RESNETS)}"
+            f"model of type {', '.join(FAMILIES)}, or timm's {', '.join(timm.RESNETS)}"
         )
     if config.get("auto_map"):
         raise InvalidValueError(
             "the model needs its own Python code (auto_map), which is never run. Choose another model"
         )
+    others = [name for name in config.get("architectures") or () if not name.endswith("ForCausalLM")]
+    if config["model_type"] in DECODERS and others:
+        raise InvalidValueError(f"a Llama or Qwen model must generate text; got a {others[0]}. Choose another model")
     return {CONFIG: config}
 
 

@@ -94,6 +94,7 @@ class Decoder(ABC):
 
     predicts_probabilities: ClassVar[bool] = False
     reads_rows: ClassVar[bool] = False  # whether the scorer must call `for_rows`; not in the extension API
+    generates: ClassVar[bool] = False  # whether `generate` replaces the forward pass; not in the extension API
 
     shape: Shape
     _: KW_ONLY
@@ -150,6 +151,13 @@ class Decoder(ABC):
         :meta private:
         """
         return self
+
+    def generate(self, net: Any, x: Array) -> Array:
+        """Compute the raw outputs of the inputs x by several passes through a `Network`.
+
+        :meta private:
+        """
+        raise NotImplementedError
 
     def limit_rows(self, count: int) -> int:
         """Return how many of the rows of `for_rows` may be scored at once, at most `count`.

@@ -94,6 +94,7 @@ class TaskLifecycle:
         baseline_name: What messages call the baseline.
         corrupts_rows: Whether training adds noise, so that the metrics of an epoch do not describe predictions.
         contrast_metric: If set, versions are also compared by this metric on rows with shuffled columns.
+        memory_advice: What to change if a network of fixed sizes does not fit in memory.
     """
 
     name: ClassVar[str]
@@ -114,6 +115,7 @@ class TaskLifecycle:
     baseline_name: ClassVar[str] = "baseline"
     corrupts_rows: ClassVar[bool] = False
     contrast_metric: ClassVar[Metric | None] = None
+    memory_advice: ClassVar[str] = ""
 
     # Description
 
@@ -216,6 +218,10 @@ class TaskLifecycle:
             return x, rng.integers(0, shape[-1], (rows, *shape[:-1]))
         return x, rng.random((rows, *shape))
 
+    def count_activations(self, model: Model, data: DataInfo, rows: float) -> float:
+        """Count the values that a pass over `rows` keeps inside the layers, beyond the layers' outputs."""
+        return 0.0
+
     # Scoring and evaluation
 
     def describe_input(self, data: DataInfo) -> InputDescription:
@@ -301,6 +307,10 @@ class TaskLifecycle:
     ) -> dict[str, Any] | None:
         """Return the evaluation for the report, or None to have single rows analyzed."""
         return None
+
+    def compare_answers(self, net: Network, data: DataInfo, rows: Any, x: Array) -> list[dict[str, str]]:
+        """Return a table of generated answers for the report, given a batch of rows and their network inputs."""
+        return []
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
         """Return the rows that a training job is tested on, and those that its report shows. The first may be None."""

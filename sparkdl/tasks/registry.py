@@ -50,6 +50,7 @@ APPLICATIONS = (
     Application("autoencoder", "sparkdl.apps.anomalies.task:AUTOENCODER", "autoencoder", reads_unlabelled_rows=True),
     Application("segmentation", "sparkdl.apps.images.segmentation:SEGMENTATION"),
     Application("tagging", "sparkdl.apps.tagging.task:TAGGING"),
+    Application("generation", "sparkdl.apps.text.generation:GENERATION", reads_unlabelled_rows=True),
     Application("reconstruction", "sparkdl.apps.anomalies.task:INPUT_REGRESSION"),
     Application(
         "text_pairs", "sparkdl.apps.text.pairs:TEXT_PAIRS", loss=InBatchContrastive, reads_unlabelled_rows=True

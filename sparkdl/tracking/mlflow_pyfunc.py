@@ -213,5 +213,7 @@ def _choose_label_type(model: TrainedModel) -> str:
     """Return the MLflow data type of the model's predicted labels, for the model signature."""
     if any(type(label) is int and abs(label) > MAX_EXACT_INTEGER for label in model.classes):
         return "long"
+    if model.data.spec.has_answers:
+        return "string"
     names: dict[type, str] = {str: "string", bool: "boolean"}
     return names.get(type(model.classes[0]), "double") if model.classes else "double"

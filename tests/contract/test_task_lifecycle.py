@@ -30,8 +30,8 @@ ROWS = 520  # enough for the default model to be bagged
 BRIEFLY = {"epochs": 2}
 # These tasks share their default recipe with classification, regression or anomaly, which are trained in full.
 SHORTENED = {name: {"bags": 2} for name in ("multilabel", "quantile", "rating", "alerting")} | {"autoencoder": {}}
-WITHOUT_ONNX = ("tagging", "text_pairs", "forecasting", "recommendation")
-OUTPUT_LABELS = ("rating", "segmentation", "tagging")
+WITHOUT_ONNX = ("tagging", "generation", "text_pairs", "forecasting", "recommendation")
+OUTPUT_LABELS = ("rating", "segmentation", "tagging", "generation")
 
 
 @pytest.fixture(scope="module", params=list(CASES))
@@ -168,7 +168,17 @@ def assert_has_predictions(scored, model, rows):
 
 # Other tests retrain the tasks with a label.
 @pytest.mark.parametrize(
-    "task", ["own_network", "segmentation", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"]
+    "task",
+    [
+        "own_network",
+        "segmentation",
+        "anomaly",
+        "autoencoder",
+        "text_pairs",
+        "generation",
+        "forecasting",
+        "recommendation",
+    ],
 )
 def test_a_registry_is_retrained_and_scores_a_partition(task, spark, tmp_path):
     case = CASES[task]

@@ -98,6 +98,33 @@ def write_classifier(kind: str, head: str, labels: list[str], folder: Path) -> N
     model.save_pretrained(folder)
 
 
+def write_language_model(family: str, folder: Path, **options: Any) -> None:
+    """Save a random Llama or Qwen model in bfloat16, with a tokenizer of letters and a chat template."""
+    import tokenizers
+    import torch
+    import transformers
+
+    specials = ["<|user|>", "<|assistant|>", "<|system|>", "<|end|>"]
+    vocabulary = {token: i for i, token in enumerate([*specials, "#", " ", *LETTERS])}
+    backend = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], unk_token="#"))
+    backend.decoder = tokenizers.decoders.Fuse()
+    backend.add_special_tokens(specials)
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|end|>")
+    tokenizer.chat_template = (
+        "<|system|>be kind{% for m in messages %}<|{{ m.role }}|>{{ m.content }}{{ eos_token }}{% endfor %}"
+        "{% if add_generation_prompt %}<|assistant|>{% endif %}"
+    )
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 4, "num_key_value_heads": 2}
+    sizes |= {"vocab_size": len(vocabulary), "num_hidden_layers": 2, "max_position_embeddings": 96}
+    config = transformers.AutoConfig.for_model(family, **sizes, bos_token_id=None, eos_token_id=3, **options)
+    torch.manual_seed(0)
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    for name, tensor in model.named_parameters():
+        tensor.data += torch.randn_like(tensor) * (0.08 if "layers" in name else 0.2)
+    model.bfloat16().save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+
+
 def run_transformers(model: Any, processor: Any, values: list[Any], max_length: int = 32) -> Any:
     """Embed texts (padded, with mean pooling) or image files with transformers."""
     if isinstance(values[0], str):
@@ -111,6 +138,7 @@ def run_transformers(model: Any, processor: Any, values: list[Any], max_length: 
 
 
 if __name__ == "__main__":
+    write_language_model("llama", GOLDEN / "llama")
     inputs = {"bert": TEXTS, "resnet": make_images()}
     outputs = {k: run_transformers(*write_model(k, GOLDEN / k), values).tolist() for k, values in inputs.items()}
     (GOLDEN / "outputs.json").write_text(json.dumps(outputs) + "\n", encoding="utf-8")

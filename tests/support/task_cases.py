@@ -63,6 +63,12 @@ def make_tagged_words(count: int, seed: int) -> pa.Table:
     return pa.table({"words": words, "y": tags, "day": np.arange(count) % DAYS})
 
 
+def make_answers(count: int, seed: int) -> pa.Table:
+    topics = np.random.default_rng(seed).integers(len(TOPICS), size=count)
+    prompts = [f"{TOPICS[topic][0]} {row % 23}?" for row, topic in enumerate(topics)]
+    return pa.table({"prompt": prompts, "y": [TOPICS[topic][1] for topic in topics], "day": np.arange(count) % DAYS})
+
+
 def make_histories(column: str, count: int, seed: int) -> pa.Table:
     key, t = np.divmod(np.arange(count), 40)
     noise = np.random.default_rng(seed).normal(size=count)
@@ -128,6 +134,11 @@ CASES = {
         {"features": ["question", "answer"], "task": "text_pairs", "columns": {"question": ENCODER}},
         training={"virtual_workers": 1},
     ),
+    "generation": Case(
+        make_answers,
+        {"features": ["prompt"], "label": "y", "task": "generation"},
+        model={"name": str(GOLDEN / "llama"), "max_new_tokens": 8},
+    ),
     "forecasting": Case(
         lambda count, seed: make_histories("y", count, seed),
         {"series": "key", "time": "t", "target": "y", "horizon": 4, "season": 4},
@@ -158,6 +169,8 @@ def compute_numbers(model: sparkdl.TrainedModel, rows: pa.Table) -> list[float]:
     task = model._task
     if task.reads_histories:
         return list_numbers(getattr(model, task.method)(rows)[task.result_column].to_pylist())
+    if model.data.spec.has_answers:  # texts hide small differences, so the loss stands for them
+        return [model.evaluate(rows, 1)["loss"]]
     if model.data.spec.has_steps:  # shorter rows are padded with NaN
         predicted = zip(model.predict(rows), rows[model.data.spec.features[0]].to_pylist(), strict=True)
         return list_numbers([each[: len(words)] for each, words in predicted])

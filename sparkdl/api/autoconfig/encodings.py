@@ -155,7 +155,7 @@ def _guess_amounts(
 
 def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
     """Return the spec with the unit that most of the first labels have, if a regression target is text."""
-    if spec.label_unit or spec.target != "values" or spec.tags or not isinstance(spec.label, str):
+    if spec.label_unit or spec.target != "values" or spec.tags or spec.has_answers or not isinstance(spec.label, str):
         return spec
     if not any(is_text(get_logical_type(field.type)) for field in source.get_fields([spec.label])):
         return spec

@@ -15,8 +15,9 @@ from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig
 from sparkdl.data.io.arrow import is_list, is_text
-from sparkdl.data.spec import SEGMENTATION
+from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
+from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, get_image_side
 
@@ -55,7 +56,7 @@ def select_features(
     is_alone = len(columns) == 1
     if not given.features:
         skipped |= _apply_skipping_rules(columns, given, label)
-        main, others = _find_main_input([column for column in columns if column.name not in skipped], given)
+        main, others = _find_main_input([column for column in columns if column.name not in skipped], given, label)
         skipped |= others
         is_alone |= main is not None
     features: Kinds = {}
@@ -130,7 +131,9 @@ def _apply_skipping_rules(columns: Sequence[ColumnProfile], given: Selection, la
     return skipped
 
 
-def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tuple[str | None, dict[str, str]]:
+def _find_main_input(
+    columns: Sequence[ColumnProfile], given: Selection, label: str
+) -> tuple[str | None, dict[str, str]]:
     """Return the column that must be the only feature, if any, and the reason for leaving out each other column."""
     images = [column.name for column in columns if column.holds == "images"]
     # Beside a flat array, ids that repeat are features, as in a table of ratings.
@@ -142,6 +145,9 @@ def _find_main_input(columns: Sequence[ColumnProfile], given: Selection) -> tupl
     if given.takes_images and images:
         reason = f"{given.network or given.task or 'the network'} reads only images"
         return None, {column.name: reason for column in columns if column.name not in images}
+    if given.task == GENERATION:
+        prompts = _find_prompts(columns, label)
+        return prompts, {column.name: f"the model reads {prompts!r}" for column in columns if column.name != prompts}
     if given.modality == "text" and not given.tagged:
         texts = _find_texts(columns, str(given.network))
         reason = f"{given.network} reads {format_names(texts)}. To choose one text or a pair, list the features"
@@ -206,6 +212,22 @@ def _find_texts(columns: Sequence[ColumnProfile], network: str) -> list[str]:
             "with features= or --features."
         )
     return found
+
+
+def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> str:
+    """Return the column that a language model reads. Without a label, the column must hold whole chats."""
+    found = [column.name for column in columns if holds_messages(column.type)]
+    if label:
+        strings = [column for column in columns if is_text(column.type) and not column.is_row_id]
+        sentences = [column for column in strings if column.kind == "text" or column.longest_text > 2]
+        found = [*found, *(column.name for column in sentences)] or [column.name for column in strings]
+    if len(found) != 1:
+        raise ConfigError(
+            "A language model reads one column of chats, or one of prompts with a label; got "
+            f"{format_names(found) or 'none'}. Name the answers as the label, and the prompts with features= or "
+            "--features. Join several texts into one column."
+        )
+    return found[0]
 
 
 def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:

@@ -22,7 +22,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spec import SEGMENTATION, TAGGING, DataSpec
+from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
 from sparkdl.errors import DataError
 from sparkdl.tasks import Task
 
@@ -57,6 +57,8 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         from sparkdl.pretrained.loading import read_architecture
 
         given = given._replace(modality=read_architecture(str(given.network)).modality)
+    if given.modality == "chat":
+        given = given._replace(task=GENERATION)
     open_tasks = (TAGGING,) if given.may_be_module else (None, "classification", TAGGING)
     if given.task in open_tasks and given.reads_contents and len(spec.label_columns) == 1:
         tagged = find_tagged_column(sample, spec.label_name, names, given.task == TAGGING or given.modality == "text")

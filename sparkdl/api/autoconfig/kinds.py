@@ -10,6 +10,7 @@ from sparkdl.api.autoconfig.lists import ListProfile
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.spec import GENERATION
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.tasks import Task
 
@@ -23,6 +24,8 @@ MIN_IMAGE_SIDE = 8
 
 def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict[str, Any] | None:
     """Return a feature's kind, as in [data.columns], or None if the column cannot be a feature."""
+    if given.task == GENERATION:
+        return {"kind": "chat"}
     if column.holds == "images":
         return {"kind": "image", "encoder": DEFAULT_ENCODER}
     if column.holds == "vector" and is_alone and (column.kind is None or given.declares_array):

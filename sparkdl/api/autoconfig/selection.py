@@ -33,7 +33,7 @@ class Selection(NamedTuple):
         has_scaling: Whether a key of the scaling is set.
         has_split: Whether the validation rows are set.
         reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
-        modality: What the network reads if it is a pretrained model: "text" or "image".
+        modality: What the network reads if it is a pretrained model: "text", "image" or "chat".
         tagged: The column of lists whose steps the label classifies, if any.
         may_be_module: Whether the network may be a PyTorch module, which reads lists of labels in its own way.
     """

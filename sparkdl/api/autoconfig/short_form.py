@@ -31,8 +31,9 @@ from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
-from sparkdl.data.spec import TARGETS
+from sparkdl.data.spec import GENERATION, TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.defaults.columns import may_read_contents
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
@@ -284,6 +285,8 @@ def _imply_options(data: Any, network: str | None, loss: Any, implied: Mapping[s
         options["task"] = NETWORK_TASKS[network].name
     elif network in PIXEL_NETWORKS and loss is None:
         options["task"] = "segmentation"
+    elif names_pretrained_model(network) and choose_model_task(DataSpec((FEATURES,)), str(network), {}).has_answers:
+        options["task"] = GENERATION
     if is_rdd(data) and options.get("task") not in UNLABELED_TASKS:
         options["label"] = LABEL
     return options

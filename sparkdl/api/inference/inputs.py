@@ -58,7 +58,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
         return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     needs_names = isinstance(info.shape, Inputs) and not info.spec.entries
-    is_column = is_filled and (np.isscalar(x[0]) or info.spec.has_steps)
+    is_column = is_filled and (np.isscalar(x[0]) or info.spec.has_steps or info.spec.has_answers)
     if is_column and needs_names and len(names) == 1:
         return convert_prediction_input({names[0]: list(x)}, info)
     try:

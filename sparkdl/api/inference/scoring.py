@@ -30,6 +30,7 @@ from sparkdl.nn.losses.graph import decode_positions
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES
+from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
@@ -222,7 +223,7 @@ class Scorer:
 
     def predict_preprocessed(self, x: Array) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed."""
-        z = self._run_network(x)
+        z = self._compute_outputs(x)
         y = self._decoder.convert_predictions(z, self.model.loss.to_predictions(z))
         if (is_filled := self._find_filled_positions(x, y)) is not None:
             y[~is_filled] = np.nan
@@ -383,11 +384,18 @@ class Scorer:
     def _run_network(self, x: Array) -> Array:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
+    def _compute_outputs(self, x: Array) -> Array:
+        """Return the raw outputs from which the decoder derives the predictions."""
+        if not self._decoder.generates:
+            return self._run_network(x)
+        with _get_thread_pool().share_products():
+            return self._decoder.generate(Network(self.model, self.params), x)
+
     def _compute_output_columns(
         self, x: Array, valid_mask: Array, rows: pa.RecordBatch, schema: pa.Schema
     ) -> dict[str, pa.Array]:
         was_valid = valid_mask
-        z, valid_mask = _drop_nan_rows(self._run_network(x), valid_mask)
+        z, valid_mask = _drop_nan_rows(self._compute_outputs(x), valid_mask)
         y = self.model.loss.to_predictions(z)
         is_filled = self._find_filled_positions(x[valid_mask[was_valid]], y)
         if is_filled is not None:

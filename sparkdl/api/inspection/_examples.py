@@ -25,6 +25,8 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import load_image_value
 from sparkdl.tasks.analysis import choose_colors
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.registry import get_task
 
 MAX_EXAMPLES = 8
 CANDIDATES = 64  # rows among which different labels are chosen
@@ -56,6 +58,16 @@ def describe_examples(scorer: Scorer, table: pa.Table, name: str) -> list[dict[s
         masks = choose_colors(len(info.classes))[info.encode_stored_labels(_shrink(rows.rows.y[shown]))]
         examples = [{**each, "mask": _encode_data_url(mask)} for each, mask in zip(examples, masks, strict=False)]
     return examples
+
+
+def describe_answers(scorer: Scorer, table: pa.Table) -> list[dict[str, str]]:
+    """Describe a language model's answers to some valid rows."""
+    batch = table.combine_chunks().to_batches()[0]
+    if (rows := scorer.convert_labelled_batch_to_arrays(batch)) is None:
+        return []
+    x = scorer.data.preprocess(rows.rows.x)
+    net = Network(scorer.model, scorer.params)
+    return get_task(scorer.data).compare_answers(net, scorer.data, batch.filter(pa.array(rows.usable)), x)
 
 
 def _describe_label(info: DataInfo, row: pa.RecordBatch, y: Array) -> str:

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from sparkdl.api.filesystem import resolve_output_filesystem
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection._examples import CANDIDATES, describe_examples, find_shown_column
+from sparkdl.api.inspection._examples import CANDIDATES, describe_answers, describe_examples, find_shown_column
 from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
 from sparkdl.api.inspection.importance import _measure_importance
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
@@ -76,6 +76,11 @@ def build_report(
         about = describe_fit(scorer.model, scorer.data, {})
         record = build_dashboard_data_from_history(name_fit(scorer.data.spec), history, about)
     record = {**record, **(outcome or {})}
+    if data is not None and scorer.data.spec.has_answers:
+        rows = data.rows if isinstance(data, TrainingRows) else data
+        return ModelReport(
+            (record | {"answers": describe_answers(scorer, sample_rows(scorer, rows, most=CANDIDATES))},)
+        )
     if data is not None and not isinstance(data, TrainingRows):
         data = sample_rows(scorer, data)
         record["evaluation"] = analyze_errors(scorer, data) | {"importance": _compute_feature_importance(scorer, data)}

@@ -17,6 +17,7 @@ import numpy as np
 
 from sparkdl.api.training.workload import find_frozen_parameters
 from sparkdl.backends import Backend, Shards
+from sparkdl.backends.base import find_hidden_memory_limit
 from sparkdl.data import ShardHandle
 from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn import Model
@@ -72,6 +73,7 @@ class _Footprint:
         if traits.is_full_batch or traits.state == "partitioned":  # they split a batch further
             rows = 1 / self.workers
         activations = ACTIVATION_COPIES * workers * rows * count_largest_activation(model.net, model.in_shape)
+        activations += workers * get_task(self.task.info).count_activations(model, self.task.info, rows)
         return {
             "weights": int(itemsize * values),
             "gradients": int(itemsize * gradients * dense),
@@ -121,13 +123,16 @@ def check_training_memory(
     footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)
     if sum(footprint.estimate(model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
         return
-    advice = ADVICE
+    own_advice = get_task(task.info).memory_advice
+    advice = own_advice or ADVICE
     if sizes := get_task(task.info).describe_sizes():
         advice = f"The sizes of this network follow from {sizes}. {ADVICE}"
     slots = backend.slots()
     threads = slots.within == "process"
     own = _measure_memory()
     found = own * footprint.workers if threads else backend.tree_aggregate(shards, _measure_memory, add, 1)
+    if own_advice and (container := find_hidden_memory_limit(backend)):
+        found = [*found, (_MemoryPool("an executor's container", "", pid=-1), container)]
     counts = Counter(pool for pool, _ in found)
     for pool, free in dict(own + found).items():
         driver = pool in dict(own)
@@ -142,6 +147,7 @@ def check_training_memory(
             where=f"for {' and '.join(users)} on {pool.host}",
             columns=getattr(task.info.preprocess, "column_kinds", None),
             advice=advice,
+            is_resizable=not own_advice,
         )
 
 

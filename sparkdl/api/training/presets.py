@@ -30,6 +30,10 @@ class Preset(ABC):
     def sizes_network(self) -> bool:
         """Whether `args` rule out the network that a task would build instead."""
 
+    def choose_task(self, spec: DataSpec) -> DataSpec:
+        """Return `spec` with the task that the network implies, if any."""
+        return spec
+
     @abstractmethod
     def apply_preprocessing_defaults(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         """Return `spec` with the network's default preprocessing and validation split."""

@@ -105,6 +105,8 @@ def resolve_arguments(
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
     data_spec, task = match_task_and_network(resolve_spec(spec), name_network(settings.net), is_default)
+    if preset is not None:
+        data_spec = preset.choose_task(data_spec)
     if task is not None:
         metrics: Any = settings.metrics
         checked: Sequence[Metric] = task.check_fit(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -46,10 +46,11 @@ def add_verdict(
     backend: Backend,
     *,
     is_changed: bool = False,
+    compute: Callable[[], Verdict] | None = None,
 ) -> TrainedModel:
     """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged.
 
-    `is_changed` says that the parameters have changed since the last validation.
+    `is_changed` says that the parameters have changed since the last validation. `compute` replaces the comparison.
     """
     if trained.stop_reason == INTERRUPTED:
         return trained
@@ -60,7 +61,7 @@ def add_verdict(
     request = get_stop_request()
     try:
         with np.errstate(all="ignore"):
-            verdict = _compute_verdict(trained, task, recorded, shards, backend)
+            verdict = compute() if compute else _compute_verdict(trained, task, recorded, shards, backend)
     except Exception as e:
         request.abort_if_cancelled(e)
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)

@@ -19,7 +19,6 @@ from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, EmbeddingBag, Model
 from sparkdl.nn.containers.sequential import iter_layers
-from sparkdl.nn.layers.encoders import TextEncoder
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.simulate.cluster import ETHERNET, OPERATIONS_PER_S
 from sparkdl.train import FitSpec
@@ -168,7 +167,7 @@ def _estimate_forward_s(model: Model, row_bytes: float) -> float:
     cost = model.net.estimate_cost(model.in_shape)
     seconds = cost.work / OPERATIONS_PER_S + ACTIVATION_S * max(0, cost.moved - cost.parameters)
     layers = iter_layers(model.net, model.in_shape)
-    max_tokens = sum(shape[0] for layer, shape in layers if isinstance(layer, TextEncoder))
+    max_tokens = sum(shape[0] for layer, shape in layers if layer.skips_padding)
     return seconds * min(1.0, row_bytes / TOKEN_BYTES / max_tokens) if max_tokens and row_bytes else seconds
 
 

@@ -1,18 +1,19 @@
-"""Finished classifiers in the format of transformers: loading one as a model, and saving a model as one."""
+"""Finished models in the format of transformers: loading one as a model, and saving a model as one."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 from sparkdl.api.inference.embeddings import get_encoder
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
+from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
 from sparkdl.data.spec import TAGGING
@@ -21,11 +22,16 @@ from sparkdl.data.tabular.kinds.pretrained import Image, select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns, drop_fine_tuned_encoder_weights, load_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.nn.transforms.transfer import pack_parameters
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.pretrained.adapters import serialize_adapters
+from sparkdl.pretrained.decoders import DECODERS
+from sparkdl.pretrained.encoder import publish_model
 from sparkdl.pretrained.heads import OutputLayer, find_head
 from sparkdl.pretrained.loading import read_model_config
+from sparkdl.storage.tensors import select_and_strip_prefix
 from sparkdl.tasks.registry import attach_task, choose_task
 
 SINGLE_LABEL = "single_label_classification"
@@ -41,13 +47,14 @@ def from_pretrained(
     revision: str = "",
     max_length: int = 0,
 ) -> TrainedModel:
-    """Load a finished text classifier, tagger, reranker or image classifier of transformers as a model.
+    """Load a finished classifier of texts or images, a tagger, a reranker or a language model of transformers.
 
     The probabilities are those of transformers' `pipeline`. A reranker has one output, the probability of a match.
+    A language model of the Llama and Qwen families generates greedy answers; see `TrainedModel.with_generation`.
 
     Args:
         name: A name on the Hugging Face Hub, or a folder, locally or on a store.
-        features: The column of texts, lists of words or image files, or two columns of texts for a pair.
+        features: The column of texts, lists of words, chats or image files, or two columns of texts for a pair.
         label: The column that `evaluate` and further training read the labels from.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         max_length: Token count at which a text is truncated, or of a tagger's windows. 0 means the model's limit.
@@ -66,9 +73,12 @@ def from_pretrained(
     """
     name = os.fspath(name)
     config = read_model_config(name, revision)
+    if config["model_type"] in DECODERS:
+        spec = DataSpec(features, label, task=GENERATION.name, target="values")  # type: ignore[arg-type]
+        return _load_language_model(declare_model_columns(spec, name, {"revision": revision, "max_length": max_length}))
     if (head := find_head(config)) is None:
         raise ConfigError(
-            f"from_pretrained needs a classifier of texts, tokens or images; {name!r} is a "
+            f"from_pretrained needs a language model, or a classifier of texts, tokens or images; {name!r} is a "
             f"{' and '.join(config.get('architectures') or ['model without a head'])}. Train a head with "
             f"sparkdl.fit(df, {name!r}, label=...), or compute embeddings with sparkdl.pretrained.load."
         )
@@ -105,23 +115,44 @@ def _describe_data(spec: DataSpec, output: OutputLayer) -> tuple[nn.Loss, DataIn
         labels = LabelMap(output.labels)
     spec = replace(spec, target=loss.target, standardize_target=False)
     spec = attach_task(spec, choose_task(spec, loss))
+    target_shape = (1,) if spec.has_steps else (count,) * (labels is None and count > 1)
+    return loss, _describe_columns(spec, target_shape, labels)
+
+
+def _describe_columns(spec: DataSpec, target_shape: Shape, labels: LabelMap | None) -> DataInfo:
     no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
     source: ColumnSource = "image" if isinstance(spec.columns[spec.features[0]], Image) else "text"
     columns = [TableColumn(name, spec.columns[name], source) for name in spec.features]
     encoder = TableEncoder(tuple(column.kind.fit(column, no_stats) for column in columns))
-    target_shape = (1,) if spec.has_steps else (count,) * (labels is None and count > 1)
-    return loss, DataInfo(spec, encoder.shape, target_shape, (), (), encoder, labels)
+    return DataInfo(spec, encoder.shape, target_shape, (), (), encoder, labels)
 
 
-def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool) -> None:
+def _load_language_model(spec: DataSpec) -> TrainedModel:
+    """Return the model with new adapters, which change nothing until they are trained."""
+    info = _describe_columns(attach_task(load_encoders(spec), GENERATION), (2,), None)
+    model = nn.Model(build_named_model(info, info.shape, 1), GENERATION.default_loss, info.shape)
+    (prefix,) = find_encoders(model.net, info.shape)
+    weights = {prefix + key: value for key, value in info.encoders[spec.features[0]].weights.items()}
+    adapters = Layout({key: each for key, each in model.net.declare_params(info.shape).items() if key not in weights})
+    weights |= adapters.view_by_name(adapters.init(np.random.default_rng(0), np.float32))
+    params = pack_parameters(model, weights, np.dtype(np.float32))
+    return TrainedModel(model, params, drop_fine_tuned_encoder_weights(info), (GENERATION.primary_metric,))
+
+
+def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool, adapter_only: bool) -> None:
     """Write a model with its head for transformers. See `TrainedModel.save_pretrained`."""
     encoders = model.data.encoders
     column = model.data.spec.features[0]
     weights = {**model.model.layout.view_by_name(model.params), **model.model.layout.constants}
     last = find_linear_head(model.model.net)
-    has_head = column in encoders and encoders[column].head and last is not None
+    has_head = column in encoders and encoders[column].head and (last is not None or model.data.spec.has_answers)
     if has_head and any(isinstance(value, Int8Matrix) for value in weights.values()):
         raise ConfigError("An export needs float weights; got a quantized model. Export the original model.")
+    if adapter_only and not model.data.spec.has_answers:
+        raise ConfigError("adapter_only needs a language model; got another model. Omit it to write the merged model.")
+    if model.data.spec.has_answers:
+        _save_language_model(model, weights, os.fspath(path), overwrite, adapter_only)
+        return
     if not has_head or model.model.net != build_named_model(model.data, model.data.shape, model.model.out_shape[-1]):
         raise ConfigError(
             "transformers can load only a model whose network is a pretrained model, as in sparkdl.fit(df, "
@@ -131,6 +162,17 @@ def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool
         )
     output = _describe_output(model, np.asarray(weights[f"{last}W"]), weights[f"{last}b"])
     get_encoder(model, column).export_with_head(path, output, overwrite)
+
+
+def _save_language_model(
+    model: Scorer, weights: Mapping[str, Array], path: str, overwrite: bool, adapter_only: bool
+) -> None:
+    if adapter_only:
+        (prefix,) = find_encoders(model.model.net, model.data.shape)
+        (encoder,) = model.data.encoders.values()
+        publish_model(path, serialize_adapters(encoder, select_and_strip_prefix(prefix, weights)), overwrite)
+    else:
+        get_encoder(model, None).export(path, overwrite)
 
 
 def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:

@@ -29,12 +29,16 @@ from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.checkpoint.reader import Checkpoint
 
+ANSWER_HOLDOUT = 0.05
+
 
 class TextInputs(InputRecipe):
     """Reads n-grams and sparse vectors with embedding bags, and fine-tunes pretrained encoders."""
 
     def choose_valid_fraction(self, spec: DataSpec, has_monitored_metric: bool) -> float:
-        """Fine-tuning trains on all rows unless a metric is monitored."""
+        """Fine-tuning an encoder trains on all rows unless a metric is monitored."""
+        if spec.has_answers:
+            return ANSWER_HOLDOUT
         if defaults.has_finetuned_encoder(spec) and not has_monitored_metric:
             return 0.0
         return defaults.HOLDOUT if defaults.needs_text_defaults(spec) else spec.valid_fraction

@@ -13,10 +13,11 @@ from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
 from sparkdl.apps.text import finetuning_defaults
 from sparkdl.apps.text.finetune import select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
+from sparkdl.apps.text.language_models import LanguageModelRecipe
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.text.encoders import declare_model_columns, list_pretrained_features
+from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_defaults
@@ -50,6 +51,9 @@ class NamedModel(Preset):
     def sizes_network(self) -> bool:
         return True
 
+    def choose_task(self, spec: DataSpec) -> DataSpec:
+        return choose_model_task(spec, self.name, self.args)
+
     def apply_preprocessing_defaults(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         return fill_validation(declare_model_columns(spec, self.name, self.args), has_validation_set)
 
@@ -70,6 +74,9 @@ class NamedModelRecipe(Recipe):
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         return self.preset.apply_preprocessing_defaults(spec, has_validation_set)
+
+    def specialize(self, info: DataInfo, loss: Loss | None) -> Recipe:
+        return LanguageModelRecipe() if info.spec.has_answers else self
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         kind = list_pretrained_features(info)[0].kind

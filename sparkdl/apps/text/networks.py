@@ -67,10 +67,13 @@ def build_shallow_network(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.
 
 
 def build_named_model(info: DataInfo, in_shape: Shape, outputs: int) -> nn.Layer:
-    """Build transformers' classifier for the pretrained model that reads all features: texts, words or images."""
+    """Build the pretrained model that reads all features: a language model, or else transformers' classifier."""
     kind = list_pretrained_features(info)[0].kind
     encoder = kind.get_encoder()
-    body = encoder.to_finetuning_layer(kind.tune)
+    body = kind.build_layer()
+    if encoder.modality == "chat":
+        assert isinstance(info.shape, Inputs)
+        return replace_input_layer_with_column_encoders(nn.TableEmbedding(info.shape.parts), info)
     if encoder.head == "words":
         return nn.Sequential([nn.WordEncoder(body, encoder.in_shape[0]), nn.Dense(outputs)])
     if len(info.spec.features) == 1:
@@ -88,7 +91,7 @@ def build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     sparse = [part for part in parts if part.sparse and part.size]
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in sparse}
     tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
-    return {**bags, **{f.column.name: f.kind.get_encoder().to_finetuning_layer(f.kind.tune) for f in tuned}}
+    return {**bags, **{f.column.name: f.kind.build_layer() for f in tuned}}
 
 
 def _build_input_branches(embedding: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:

@@ -1,4 +1,4 @@
-"""Estimate how many tasks a Spark cluster can run concurrently, from its executor allocation settings."""
+"""Estimate how many tasks a Spark cluster can run concurrently, and with how much memory, from its settings."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from fractions import Fraction
-from typing import Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from sparkdl.backends.base import TaskSlots
+
+if TYPE_CHECKING:
+    from pyspark import SparkContext
 
 GetSetting = Callable[[str, str], str | None]
 
 DEFAULT_EXECUTORS = 2  # Spark's own default on YARN and Kubernetes
+OVERHEAD_MB = 384  # Spark's minimum memory overhead per container
 INITIAL_EXECUTORS = ("dynamicAllocation.initialExecutors", "dynamicAllocation.minExecutors", "executor.instances")
 
 
@@ -101,3 +105,17 @@ def estimate_task_capacity(
 
 def _is_standalone(get_setting: GetSetting) -> bool:
     return str(get_setting("spark.master", "")).startswith(("spark://", "local-cluster"))
+
+
+def get_task_memory_limit(context: SparkContext) -> int | None:
+    """Return the off-heap memory that YARN or Kubernetes allows per task, or None on other masters."""
+    conf, jvm = context.getConf(), context._jvm
+    if not str(context.master).startswith(("yarn", "k8s")):
+        return None
+    megabytes: Any = jvm.org.apache.spark.network.util.JavaUtils.byteStringAsMb  # type: ignore[union-attr]
+    factor = "0.1" if str(context.master).startswith("yarn") else "0.4"
+    heap = megabytes(conf.get("spark.executor.memory", "1g"))
+    default_overhead = max(OVERHEAD_MB, float(conf.get("spark.executor.memoryOverheadFactor", factor) or factor) * heap)
+    overhead = megabytes(conf.get("spark.executor.memoryOverhead", f"{int(default_overhead)}m"))
+    tasks = max(1, int(conf.get("spark.executor.cores", "1") or 1) // read_task_cpus(conf.get))
+    return int(overhead + megabytes(conf.get("spark.executor.pyspark.memory", "0"))) * (1 << 20) // tasks

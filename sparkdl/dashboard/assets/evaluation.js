@@ -97,6 +97,21 @@ function examplesPanel() {
   };
 }
 
+/** A language model's answers before and after fine-tuning. */
+function answersPanel() {
+  const root = h("section", { class: "card answers" });
+  return {
+    root,
+    show({ answers = [] }) {
+      root.hidden = !answers.length;
+      const titles = ["Prompt", "Expected", "Before", "After"].filter((name) => name in (answers[0] || {}));
+      root.replaceChildren(h("h2", {}, "Answers before and after fine-tuning"), h("table", { class: "rows" },
+        h("thead", {}, h("tr", {}, titles.map((name) => h("th", { scope: "col" }, name)))),
+        h("tbody", {}, answers.map((one) => h("tr", {}, titles.map((name) => h("td", {}, one[name])))))));
+    },
+  };
+}
+
 function evaluationPanel() {
   const root = h("section", { class: "evaluation" });
   const card = (name, ...parts) => h("div", { class: "card" }, h("h2", {}, name), parts);

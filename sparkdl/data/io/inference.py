@@ -113,8 +113,8 @@ def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str,
     roles |= {name: role for name, kind in kinds.items() if (role := kind.choose_role(sources.get(name)))}
     if isinstance(spec.label, str) and info is not None and info.labels is not None and info.labels.type is str:
         roles[spec.label] = "text"
-    elif isinstance(spec.label, str) and (spec.tags or spec.target == "values"):
-        roles[spec.label] = "text" if spec.tags else "number"
+    elif isinstance(spec.label, str) and (spec.tags or spec.has_answers or spec.target == "values"):
+        roles[spec.label] = "text" if spec.tags or spec.has_answers else "number"
     return roles | dict.fromkeys(spec.text, "text")
 
 

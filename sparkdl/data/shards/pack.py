@@ -295,7 +295,8 @@ class _ShardFormatConverter:
         records, self._categories = columns_to_structured_array(columns, table, self.spec.missing, problems)
         raw = f"V{records.itemsize}"
         by_column = {}
-        for i, values in serialize_columns(columns, table, self.spec.missing, problems, records).items():
+        labels = table.select(self.spec.label_columns)
+        for i, values in serialize_columns(columns, table, self.spec.missing, problems, records, labels).items():
             kind = cast(VariableLengthKind, columns[i].kind)
             form = self.features.payloads
             by_column[i] = values.payloads if form == "none" else kind.compress_payloads(values, form == "originals")

@@ -12,6 +12,7 @@ from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_num
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
+from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
@@ -50,6 +51,7 @@ KINDS: dict[str, type[Kind]] = {
     "time": Time,
     "text": Text,
     "tagged_text": TaggedText,
+    "chat": Chat,
     "image": Image,
     "sparse_vector": SparseVector,
     "tensor": Tensor,

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.info import DataInfo
-from sparkdl.data.spec import DataSpec, forbids_cropping
+from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.kinds.chat import Chat
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
@@ -19,11 +20,29 @@ from sparkdl.errors import ConfigError
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
+KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for kind in (Text, Image, Chat)}
+MODEL_INPUTS = {
+    "text": "one column of texts or words, or two for pairs of texts",
+    "image": "one column of images",
+    "chat": "one column of prompts or chats",
+}
+
 
 def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     """Return the features that use a pretrained encoder, in input order."""
     features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
     return [feature for feature in features if isinstance(feature, PretrainedFeatureEncoder)]
+
+
+def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
+    """Return the spec with the task "generation" if `name` is a language model, and the spec names no other task."""
+    from sparkdl.pretrained.loading import read_architecture
+
+    has_task = spec.task_name or spec.declares_classification or spec.target == "values"
+    if has_task or any(kind.head for kind in select_pretrained(spec.columns).values()):
+        return spec
+    is_language_model = read_architecture(name, options.get("revision") or "").modality == "chat"
+    return replace(spec, task=GENERATION) if is_language_model else spec
 
 
 def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
@@ -38,7 +57,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     given: dict[str, Any] = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
     if isinstance(stored, PretrainedKind) and stored.head and stored.encoder == name:
         given = {field.name: getattr(stored, field.name) for field in fields(stored)} | given
-        kind: type[PretrainedKind] = Image if isinstance(stored, Image) else Text
+        kind = KINDS_BY_MODALITY[stored.modality]
     elif any(not isinstance(each, PretrainedKind) or each.encoder for each in spec.columns.values()):
         raise ConfigError(
             f"The network {name!r} decides how its columns are read; got data.columns for {', '.join(spec.columns)}. "
@@ -46,11 +65,16 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
         )
     else:
         architecture = read_architecture(name, given.get("revision", ""))
-        kind = Image if architecture.modality == "image" else Text
+        kind = KINDS_BY_MODALITY[architecture.modality]
         given.setdefault("tune", "lora" if architecture.takes_lora else "full")
-    inputs = "one column of images" if kind is Image else "one column of texts or words, or two for pairs of texts"
-    unsuited = given.keys() - vars(kind(name)).keys()
-    if unsuited or len(spec.features) > (1 if kind is Image or spec.has_steps else 2):
+    if spec.has_answers != (kind is Chat):
+        raise ConfigError(
+            f'The task "generation" and a language model need each other; got {name!r} and the task '
+            f"{spec.task_name or 'that the label implies'!r}. Omit the task, or choose another model."
+        )
+    inputs = MODEL_INPUTS[kind.modality]
+    unsuited = given.keys() - {field.name for field in fields(kind)}
+    if unsuited or len(spec.features) > (2 if kind is Text and not spec.has_steps else 1):
         problem = f"model.{min(unsuited)}" if unsuited else f"the features {list(spec.features)}"
         raise ConfigError(
             f"{name!r} reads {inputs}; got {problem}. Remove what does not apply. To combine columns of several kinds, "
@@ -97,6 +121,13 @@ def quantize_frozen_encoders(info: DataInfo) -> DataInfo:
     """Return the dataset description with int8 weights in the encoders that are not part of the network."""
     frozen = (feature for feature in list_pretrained_features(info) if feature.kind.is_frozen)
     return _attach_pretrained_encoders(info, {f.column.name: f.kind.get_encoder().quantized() for f in frozen})
+
+
+def set_generation_options(info: DataInfo, options: Mapping[str, Any]) -> DataInfo:
+    """Return the description of a language model's data with other arguments of its `Chat` kind."""
+    if not info.spec.has_answers:
+        raise ConfigError("with_generation needs a language model; this model generates no text. Call predict.")
+    return _attach_pretrained_encoders(info, info.encoders, **options)
 
 
 def encoders_to_tensors(info: DataInfo) -> dict[str, Array]:
@@ -153,7 +184,7 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
 
     source = ModelSource(column_kind.encoder, revision or None, _is_legacy=is_legacy)
     encoder = load_from_source(source, **column_kind._get_load_options())
-    if encoder.modality != (expected := "image" if isinstance(column_kind, Image) else "text"):
+    if encoder.modality != (expected := column_kind.modality):
         raise ConfigError(
             f'Column {column!r} has the kind "{expected}", but {column_kind.encoder} encodes {encoder.modality} '
             "data. Choose another encoder."
@@ -181,14 +212,14 @@ def _load_encoder_from_tensors(encoder_index: int, tensors: Mapping[str, Array])
     return Encoder.from_tensors({k.removeprefix(prefix): t for k, t in tensors.items() if k.startswith(prefix)})
 
 
-def _attach_pretrained_encoders(info: DataInfo, encoders: Mapping[str, Encoder]) -> DataInfo:
-    """Return a copy of the dataset description whose text and image columns use the given pretrained encoders."""
+def _attach_pretrained_encoders(info: DataInfo, encoders: Mapping[str, Encoder], **options: Any) -> DataInfo:
+    """Return a copy of the dataset description whose columns have these encoders, and kinds with these `options`."""
     if not encoders or not isinstance(info.preprocess, TableEncoder):
         return info
     features, kinds = list(info.preprocess.features), dict(info.spec.columns)
     for i, feature in enumerate(features):
         if isinstance(feature, PretrainedFeatureEncoder) and (name := feature.column.name) in encoders:
-            kinds[name] = feature.kind.with_encoder(encoders[name])
+            kinds[name] = replace(feature.kind, **options).with_encoder(encoders[name])
             features[i] = replace(feature, column=replace(feature.column, kind=kinds[name]))
     preprocess = replace(info.preprocess, features=tuple(features))
     return replace(info, spec=replace(info.spec, columns=kinds), preprocess=preprocess)

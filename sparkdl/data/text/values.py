@@ -58,6 +58,12 @@ class VariableLengthKind(Kind):
         """Convert N > 0 values to byte strings, in place of `read`. Add invalid rows to `problems`."""
         raise NotImplementedError
 
+    def serialize_examples(
+        self, name: str, values: pa.Array, labels: pa.RecordBatch, missing: Markers, problems: InvalidRowCollector
+    ) -> Payloads:
+        """Convert the values of rows to train or evaluate on. The network's input may include their `labels`."""
+        return self._serialize(name, values, missing, problems)
+
     def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
         """Return the byte strings that the shards store. With `keeps_originals`, images stay whole."""
         return values.payloads
@@ -94,8 +100,12 @@ def serialize_columns(
     missing: Sequence[str],
     problems: InvalidRowCollector,
     records: Array,
+    labels: pa.RecordBatch | None = None,
 ) -> dict[int, Payloads]:
-    """Serialize each column of varying length, by its index, and write its headers to `records`, in place."""
+    """Serialize each column of varying length, by its index, and write its headers to `records`, in place.
+
+    `labels` are the label columns of rows to train or evaluate on.
+    """
     by_column = {}
     for i, column in enumerate(columns):
         if not isinstance(column.kind, VariableLengthKind):
@@ -104,7 +114,10 @@ def serialize_columns(
             values = Payloads([b""] * len(batch), [b""] * len(batch))
         else:
             raw = decode_arrow_encodings(batch.column(column.name))
-            values = column.kind._serialize(column.name, raw, missing, problems)
+            if labels is None:
+                values = column.kind._serialize(column.name, raw, missing, problems)
+            else:
+                values = column.kind.serialize_examples(column.name, raw, labels, missing, problems)
         digests = b"".join(blake2b(identity, digest_size=8).digest() for identity in values.identities)
         headers = records[f"f{i}"]
         headers[:, HASH], headers[:, TRUNCATED] = np.frombuffer(digests, "<u8"), values.truncated

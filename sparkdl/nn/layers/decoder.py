@@ -50,6 +50,7 @@ class TextDecoder(PackedTransformer):
 
     pre_norm = True
     skips_padding = True
+    has_outliers = True
 
     vocabulary: int
     key_heads: int

@@ -212,11 +212,11 @@ class ImageEncoder(Container):
 
 
 def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, NamedSublayer]:
-    """Find the text and image encoders of a network, in forward order.
+    """Find the text and image encoders and the language models of a network, in forward order.
 
     Each encoder is keyed by the prefix of its parameter names, such as "body/".
     """
-    if isinstance(net, TextEncoder | ImageEncoder):
+    if isinstance(net, ImageEncoder) or (isinstance(net, PackedTransformer) and net.skips_padding):
         return {prefix: NamedSublayer(prefix, net, in_shape)}
     encoders = dict[str, NamedSublayer]()
     for name, layer, shape in net.children(in_shape) if isinstance(net, Container) else ():

@@ -83,6 +83,7 @@ class PackedTransformer(Layer):
     """
 
     pre_norm: ClassVar[bool]
+    has_outliers: ClassVar[bool] = False  # in the inputs of its products, so that int8 needs a rotation
 
     width: int
     depth: int
@@ -199,12 +200,18 @@ class PackedTransformer(Layer):
             total = total.in_series_with(estimate_attention_cost(self.heads, tokens, tokens, self.width))
         return add_memory_cost(self, in_shape, total)
 
+    def count_activations(self, lengths: Array | float) -> Array:
+        """Return the number of values that the backward pass needs of each sequence.
+
+        :meta private:
+        """
+        return np.asarray(self.depth * lengths * (8 * self.width + 3 * self.hidden + self.heads * lengths))
+
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, list[_SequenceChunk]]]:
         y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _chunk_sequences_by_length(lengths):
-            per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
-            budget -= self.depth * int(per_token @ lengths[rows])
+            budget -= int(self.count_activations(lengths[rows]).sum())
             seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
             keeps = ctx.keep and (budget >= 0 or not chunks)
             run = self._start_pass(x[rows], _create_chunk_context(ctx, seed, keep_cache=keeps))

@@ -5,18 +5,12 @@ The parameter vector is unchanged, so strategies and checkpoints need no special
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from sparkdl._typing import Array, Shape
-from sparkdl.nn.containers.sequential import Container
-from sparkdl.nn.layer import Layer
-from sparkdl.nn.layers.decoder import TextDecoder
-from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl._typing import Array
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.model import Model
-from sparkdl.nn.transforms.quantize import MIN_DIM
+from sparkdl.nn.transforms.quantize import MIN_DIM, list_dense_weights
 from sparkdl.ops.hadamard import RotatedInt8Matrix
 from sparkdl.ops.int8 import Int8Matrix
 
@@ -38,7 +32,7 @@ def quantize_frozen_weights(model: Model) -> Model:
     frozen = model.layout.constants
     matrices = {
         name: _quantize_both_ways(frozen[name], has_outliers)
-        for name, has_outliers in _list_dense_weights(model.net, model.in_shape)
+        for name, has_outliers in list_dense_weights(model.net, model.in_shape)
         if name in frozen and min(frozen[name].shape) >= MIN_DIM
     }
     return replace(model, constants=FrozenParameters({**frozen, **matrices})) if matrices else model
@@ -47,14 +41,3 @@ def quantize_frozen_weights(model: Model) -> Model:
 def _quantize_both_ways(W: Array, has_outliers: bool) -> _TwoWayMatrix:
     both, one = (_RotatedTwoWayMatrix, RotatedInt8Matrix) if has_outliers else (_TwoWayMatrix, Int8Matrix)
     return both(**vars(one.quantize(W)), T=one.quantize(W.T.copy()))
-
-
-def _list_dense_weights(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[tuple[str, bool]]:
-    """Yield the name of each dense matrix, and whether its inputs have outliers."""
-    if isinstance(layer, Container) and not layer.is_imported:
-        for child in layer.children(in_shape):
-            yield from _list_dense_weights(child.layer, child.in_shape, f"{path}{child.name}/")
-    elif isinstance(layer, PackedTransformer):
-        yield from ((path + name, isinstance(layer, TextDecoder)) for name in layer.list_product_weights(in_shape))
-    elif type(layer) is Dense:
-        yield f"{path}W", False

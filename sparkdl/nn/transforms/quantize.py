@@ -15,9 +15,11 @@ from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.fold import fuse_for_inference
 from sparkdl.nn.transforms.transfer import freeze_at_values, pack_parameters
+from sparkdl.ops.hadamard import RotatedInt8Matrix
 from sparkdl.ops.int8 import Int8Matrix
 
 PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # used only in x @ W
@@ -47,9 +49,25 @@ def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array
 
 def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
     """Quantize a network's large matrices and filters to int8, and return them by parameter name."""
-    return {
-        name: Int8Matrix.quantize(weights[name]) for name in _find_quantizable_weights(net, in_shape) if name in weights
-    }
+    types = choose_matrix_types(net, in_shape)
+    names = (name for name in _find_quantizable_weights(net, in_shape) if name in weights)
+    return {name: types.get(name, Int8Matrix).quantize(weights[name]) for name in names}
+
+
+def choose_matrix_types(net: Layer, in_shape: Shape) -> dict[str, type[Int8Matrix]]:
+    """Return the class of each int8 matrix that is no plain `Int8Matrix`, by parameter name."""
+    return {name: RotatedInt8Matrix for name, has_outliers in list_dense_weights(net, in_shape) if has_outliers}
+
+
+def list_dense_weights(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[tuple[str, bool]]:
+    """Yield the name of each matrix of dense layers and packed transformers, and whether its inputs have outliers."""
+    if isinstance(layer, Container) and not layer.is_imported:
+        for child in layer.children(in_shape):
+            yield from list_dense_weights(child.layer, child.in_shape, f"{path}{child.name}/")
+    elif isinstance(layer, PackedTransformer):
+        yield from ((path + name, layer.has_outliers) for name in layer.list_product_weights(in_shape))
+    elif type(layer) is Dense:
+        yield f"{path}W", False
 
 
 def count_quantizable_madds(net: Layer, in_shape: Shape) -> int:

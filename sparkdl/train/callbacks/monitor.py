@@ -32,7 +32,18 @@ HIGHER_IS_BETTER = (
     "recall",
     "top_",
 )
-LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mase", "mse", "pinball", "reconstruction_error", "rmse")
+LOWER_IS_BETTER = (
+    "deviance",
+    "log_loss",
+    "loss",
+    "mae",
+    "mase",
+    "mse",
+    "perplexity",
+    "pinball",
+    "reconstruction_error",
+    "rmse",
+)
 
 
 def get_metric_direction(monitor: str, mode: MonitorMode = "auto") -> int:

@@ -28,7 +28,8 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import FrozenParameters
-from sparkdl.nn.transforms.quantize import export_int8_tensors, split_int8_tensors
+from sparkdl.nn.transforms.quantize import choose_matrix_types, export_int8_tensors, split_int8_tensors
+from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_complete_folder, publish_folder
 from sparkdl.storage.location import MODEL_FILES
@@ -212,6 +213,8 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
                 f"the int8 weights {', '.join(matrices)} do not match the network's parameter names and shapes in "
                 f"{MODEL}. Quantize and save the model again."
             )
+        types = choose_matrix_types(net, in_shape)
+        matrices = {name: types.get(name, Int8Matrix)(**vars(matrix)) for name, matrix in matrices.items()}
         model = replace(model, constants=FrozenParameters(matrices))
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     copy_tensors_into(params, path, tensors, model.layout)

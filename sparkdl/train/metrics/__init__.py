@@ -1,6 +1,7 @@
 """Classification and regression metrics, accumulated as sums that can be added across workers."""
 
 from sparkdl.train.metrics._matching import MatchAccuracy
+from sparkdl.train.metrics._perplexity import Perplexity
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
     AUC,
@@ -52,6 +53,7 @@ __all__ = [
     "MeanSquaredError",
     "Metric",
     "MetricSet",
+    "Perplexity",
     "Pinball",
     "Precision",
     "Recall",

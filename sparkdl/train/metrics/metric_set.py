@@ -22,11 +22,13 @@ from sparkdl.nn import (
     PerPixel,
     PerStep,
     Standardized,
+    TokenMean,
     unwrap_loss,
 )
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.train.metrics._matching import MatchAccuracy
+from sparkdl.train.metrics._perplexity import Perplexity
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
     AUC,
@@ -55,6 +57,7 @@ from sparkdl.train.metrics.regression import (
 MAX_UNCENTERED_MEAN = 1e3  # in standard deviations; R2's sums of squares keep 10 digits up to here
 
 POINT_METRICS = (MeanSquaredError, RootMeanSquaredError, MeanAbsoluteError, R2, Deviance)
+OWN_METRICS: dict[type[Loss], Metric] = {InBatchContrastive: MatchAccuracy(), TokenMean: Perplexity()}  # and no other
 METRICS: dict[str, type[Metric]] = {
     "accuracy": Accuracy,
     "auc": AUC,
@@ -68,6 +71,7 @@ METRICS: dict[str, type[Metric]] = {
     "match_accuracy": MatchAccuracy,
     "mean_iou": MeanIoU,
     "mse": MeanSquaredError,
+    "perplexity": Perplexity,
     "pinball": Pinball,
     "precision": Precision,
     "r2": R2,
@@ -124,8 +128,8 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     """
     if not loss.comparable:
         return ()
-    if isinstance(loss, InBatchContrastive):
-        return (MatchAccuracy(),)
+    if own := tuple(metric for kind, metric in OWN_METRICS.items() if isinstance(loss, kind)):
+        return own
     if isinstance(loss, PerPixel):
         return MeanIoU(), Accuracy()
     if isinstance(unwrap_loss(loss), Quantile):
@@ -183,7 +187,8 @@ class MetricSet:
             )
         for metric in self.metrics:
             lacks_tags = isinstance(metric, EntityF1) and not getattr(self.loss, "tags", ())
-            if lacks_tags or isinstance(metric, MatchAccuracy) != isinstance(self.loss, InBatchContrastive):
+            pairs = OWN_METRICS.items()
+            if lacks_tags or any(isinstance(metric, type(own)) != isinstance(self.loss, kind) for kind, own in pairs):
                 raise InvalidValueError(
                     f"{metric.name} cannot measure a model with {type(_unwrap_loss(self.loss)).__name__}. Use a metric "
                     f"such as {' or '.join(m.name for m in default_metrics(self.loss))}."

@@ -88,7 +88,7 @@ class MinibatchThreadPool:
         count = self._count_useful_threads(model, len(x), cost_in_forward_passes=3)
         if self._pool is None or count == 1 or ctx.exchange.outer is not None:
             planned = ctx._replace(_plan=self._plan_step(model, params, grad))
-            with self._share_products():
+            with self.share_products():
                 return model.accumulate_gradients(params, grad, x, y, w, planned, objective, first)
         size = model.layout.size
         if len(self._grads) < count - 1 or self._grads.shape[1] != size or self._grads.dtype != grad.dtype:
@@ -102,7 +102,7 @@ class MinibatchThreadPool:
         """Compute the network's outputs for x in inference mode, with the rows split across threads."""
         count = self._count_useful_threads(model, len(x), cost_in_forward_passes=1)
         if self._pool is None or count == 1:
-            with self._share_products():
+            with self.share_products():
                 return model.predict_raw(params, x)
         own, *others = (x[rows] for rows in _split_evenly(len(x), count))
         predict = functools.partial(model.predict_raw, params)
@@ -127,7 +127,8 @@ class MinibatchThreadPool:
             limit.enter_context(single_threaded_blas())
             self._release_blas = weakref.finalize(self, limit.close)  # a cached worker is dropped without `close`
 
-    def _share_products(self) -> AbstractContextManager[None]:
+    def share_products(self) -> AbstractContextManager[None]:
+        """Return a context in which the pool's threads share each large matrix product."""
         return nullcontext() if self._pool is None else share_products(self._pool, self.count)
 
     def _plan_step(self, model: Model, params: Array, grad: Array) -> StepPlan:

@@ -39,9 +39,7 @@ def test_only_the_answers_and_their_ends_are_marked(tokenizer, chats, answer):
 
 
 def test_a_template_cannot_reach_python_objects(chats):
-    from jinja2.exceptions import SecurityError
-
-    with pytest.raises(SecurityError):
+    with pytest.raises(DataError, match="SecurityError"):
         replace(chats, template="{{ messages.__class__.__name__ }}").encode_prompt(make_chat("Hi"))
 
 

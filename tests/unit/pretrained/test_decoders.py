@@ -107,7 +107,6 @@ def test_greedy_answers_agree_in_a_batch_that_shrinks(pair):
 @pytest.mark.parametrize(
     "change",
     [
-        {"model_type": "gpt2"},
         {"hidden_act": "gelu"},
         {"use_sliding_window": True},
         {"rope_scaling": {"type": "linear", "factor": 2.0}},

@@ -15,7 +15,12 @@ from pyspark import RDD
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots, _WorkerLauncher
-from sparkdl.backends.spark.allocation import estimate_task_capacity, takes_whole_hosts, uses_dynamic_allocation
+from sparkdl.backends.spark.allocation import (
+    estimate_task_capacity,
+    get_task_memory_limit,
+    takes_whole_hosts,
+    uses_dynamic_allocation,
+)
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic._worker_jobs import open_worker_launcher
@@ -50,6 +55,11 @@ class SparkBackend(BaseSparkBackend):
         self._context = spark.sparkContext
         self._scala: Any = self._context._jsc.sc()  # `SparkContext.stop` discards `_jsc`
         self._conf = get_startup_conf(self._context)
+
+    @property
+    def hidden_memory_limit(self) -> int | None:
+        """The off-heap bytes of one task on YARN, which kills a container that exceeds its size."""
+        return get_task_memory_limit(self._context) if self._context.master.startswith("yarn") else None
 
     @property
     def max_result_bytes(self) -> int | None:

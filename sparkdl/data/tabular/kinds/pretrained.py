@@ -52,6 +52,7 @@ class PretrainedKind(VariableLengthKind):
     revision: str = ""
     head: bool = field(default=False, kw_only=True)
 
+    modality = "text"  # of the encoders that the kind takes
     _tuned_dtype = "uint8"  # of the stored inputs of a fine-tuned encoder
 
     def __post_init__(self) -> None:
@@ -93,6 +94,13 @@ class PretrainedKind(VariableLengthKind):
             )
         encoder: Encoder = vars(self)["_loaded"]
         return encoder
+
+    def build_layer(self) -> Any:
+        """Return the loaded encoder's network as the layer that a fit trains.
+
+        :meta private:
+        """
+        return self.get_encoder().to_finetuning_layer(self.tune)
 
     def unpack_payload(self, payload: bytes) -> Array:
         """Return the flat embedding, token IDs or pixels of a stored value."""
@@ -210,6 +218,7 @@ class Image(PretrainedKind):
 
     size: int = field(default=0, metadata=NATURAL)
 
+    modality = "image"
     _batch_rows = 64
 
     def __post_init__(self) -> None:

@@ -1,0 +1,190 @@
+"""The task "generation": a language model learns to answer prompts, and its prediction is the text of an answer."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl import nn
+from sparkdl._typing import Array, Shape
+from sparkdl.data import Chat, DataInfo, DataSpec
+from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.spec import GENERATION as NAME
+from sparkdl.data.tabular.kinds.chat import read_messages, read_prompt
+from sparkdl.errors import ConfigError
+from sparkdl.nn.generation import generate_tokens
+from sparkdl.nn.layer import Params
+from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
+from sparkdl.tasks.base import Task
+from sparkdl.tasks.decoders import Decoder, OutputColumns
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.train.metrics import Perplexity
+
+log = logging.getLogger(__name__)
+
+USUAL_TOKENS = (32.0, 128.0)  # of an answer and of its whole row, if the training rows were not measured
+SHOWN_ANSWERS = 4
+MAX_SHOWN_CHARS = 2000
+
+
+class Generation(Task):
+    """Trains a language model on answers. The targets count each row's answer tokens and all its tokens."""
+
+    name = NAME
+    default_loss = nn.TokenMean()
+    primary_metric = Perplexity()
+    needs_label = False
+    evaluates_label = True
+    feature_kinds = ("chat",)
+    baseline_name = "untuned model"
+    excluded_operations = ("ensembles", "distillation")
+    memory_advice = (
+        "Raise spark.executor.memoryOverhead, lower training.microbatch_size or the workers per host, or choose a "
+        "smaller model."
+    )
+
+    def accepts_loss(self, loss: nn.Loss) -> bool:
+        return isinstance(loss, nn.TokenMean)
+
+    def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        if len(spec.label_columns) > 1:
+            raise ConfigError(f"A language model learns one column of answers; got {spec.label_name}. Join them.")
+        return spec
+
+    def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
+        counts = get_chat_kind(spec).count_tokens(spec.features[0], rows, rows.select(spec.label_columns))
+        return pa.record_batch({"answer_tokens": counts[:, 0], "tokens": counts[:, 1]})
+
+    def adapt_loss(self, loss: nn.Loss, net: nn.Layer, data: DataInfo) -> tuple[nn.Loss, DataInfo]:
+        return loss, data  # which keeps the mean token counts
+
+    def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
+        return AnswerDecoder((), kind=get_chat_kind(data.spec))
+
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        return f"answers {data.spec.features[0]!r}"
+
+    def build_extractor(self, net: Network, data: DataInfo) -> tuple[nn.Model, Array, DataInfo]:
+        raise ConfigError("A language model has no embeddings. Use an encoder from sparkdl.pretrained.load.")
+
+    def find_prediction_terms(self, loss: nn.Loss) -> None:
+        raise ConfigError("explain needs numbers as predictions; a language model gives text. Call predict_labels.")
+
+    def draw_examples(self, rng: np.random.Generator, model: nn.Model, data: DataInfo) -> tuple[Array, Array]:
+        answer, length = (min(round(count), model.in_shape[0]) for count in get_mean_tokens(data))
+        x = np.zeros((data.train_rows, *model.in_shape))
+        x[:, :length] = rng.integers(1, 3, (len(x), length))
+        x[:, length - answer : length] *= -1
+        return x, np.tile([answer, length], (len(x), 1))
+
+    def count_activations(self, model: nn.Model, data: DataInfo, rows: float) -> float:
+        ((_, net, _),) = find_encoders(model.net, model.in_shape).values()
+        length = get_mean_tokens(data)[1]
+        return min(rows, max(1, CHUNK_TOKENS / length)) * float(cast(nn.TextDecoder, net).count_activations(length))
+
+    def compare_answers(self, net: Network, data: DataInfo, rows: pa.RecordBatch, x: Array) -> list[dict[str, str]]:
+        """Return a few prompts with their expected answer, and the answers without and with the adapters."""
+        kind = get_chat_kind(data.spec)
+        chats = get_decoded_column(rows, data.spec.features[0]).to_pylist()
+        replies = get_decoded_column(rows, data.spec.label_name).to_pylist() if data.spec.label else chats
+        # An example's prompt ends where its last answer begins.
+        starts = ((x[:, :-1] > 0) & (x[:, 1:] < 0)) * np.arange(1, x.shape[1])
+        prompts = abs(x) * (np.arange(x.shape[1]) < starts.max(axis=1, keepdims=True))
+        shown = np.unique(prompts, axis=0, return_index=True)[1]
+        shown = np.sort(shown[prompts[shown, 0] > 0])[:SHOWN_ANSWERS]
+        decoder, p = find_decoder(net)
+        columns = {
+            "Prompt": [read_prompt(chats[i])[-1]["content"] for i in shown],
+            "Expected": [_get_last_text(replies[i]) for i in shown],
+        }
+        answers = AnswerDecoder((), kind=kind)
+        versions = {"Before": replace(decoder, lora_rank=0)} if decoder.lora_rank else {}
+        for title, version in (versions | {"After": decoder}).items():
+            columns[title] = answers.convert_tokens(answers.answer_prompts(version, p, prompts[shown])).tolist()
+        return [{title: texts[i][:MAX_SHOWN_CHARS] for title, texts in columns.items()} for i in range(len(shown))]
+
+
+@dataclass(frozen=True)
+class AnswerDecoder(Decoder):
+    """Generates answers. Its raw outputs are token IDs plus one, padded with zeros, and NaN without a prompt."""
+
+    generates = True
+
+    kind: Chat = field(kw_only=True)
+
+    def generate(self, net: Network, x: Array) -> Array:
+        with net.model.use_arithmetic():
+            return self.answer_prompts(*find_decoder(net), x)
+
+    def answer_prompts(self, decoder: nn.TextDecoder, p: Params, x: Array) -> Array:
+        """Return the raw outputs (N, T) for the padded prompts x (N, L)."""
+        kind = self.kind
+        rows = np.flatnonzero(x[:, 0])
+        prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
+        stops = kind.get_encoder().chat_format.stops
+        answers = generate_tokens(decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed)
+        if cut := sum(tokens[-1] not in stops for tokens in answers):
+            log.warning(
+                "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, call "
+                "model.with_generation(max_new_tokens=...)",
+                *(cut, len(answers), kind.max_new_tokens),
+            )
+        z = np.full((len(x), max(map(len, answers), default=1)), np.nan)
+        for row, tokens in zip(rows, answers, strict=True):
+            z[row] = 0
+            z[row, : len(tokens)] = [0 if token in stops else token + 1 for token in tokens]
+        return z
+
+    def convert_tokens(self, z: Array) -> Array:
+        """Return the texts (N,) of raw outputs, with None for the rows without a prompt."""
+        decode = self.kind.get_encoder().chat_format.decode
+        texts = (None if np.isnan(row[0]) else decode((row[row > 0] - 1).astype(int).tolist()) for row in z)
+        return np.fromiter(texts, object, len(z))
+
+    def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
+        return {"prediction": pa.string()}
+
+    def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
+        return {"prediction": pa.array(self.convert_tokens(z), pa.string())}
+
+    def convert_predictions(self, z: Array, y: Array) -> Array:
+        return self.convert_tokens(z)
+
+    def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
+        return np.fromiter((text if isinstance(text, str) else None for text in y), object, len(y))
+
+
+def get_chat_kind(spec: DataSpec) -> Chat:
+    """Return the kind of the feature. Raise ConfigError if the network is not a language model."""
+    if not isinstance(kind := spec.columns.get(spec.features[0]), Chat):
+        raise ConfigError(
+            f'The task {NAME!r} needs a language model as the network, such as "HuggingFaceTB/SmolLM2-135M-Instruct". '
+            "Name one, or choose another task."
+        )
+    return kind
+
+
+def get_mean_tokens(data: DataInfo) -> tuple[float, ...]:
+    """Return the mean token counts of the training rows: those of the answers, and those of the whole rows."""
+    return USUAL_TOKENS if data.target_scale is None else data.target_scale[0]
+
+
+def find_decoder(net: Network) -> tuple[nn.TextDecoder, Params]:
+    """Return the language model in a network, and its nested parameters."""
+    ((prefix, decoder, _),) = find_encoders(net.model.net, net.model.in_shape).values()
+    p = net.model.layout.view_by_layer(net.params)
+    for name in prefix.split("/")[:-1]:
+        p = p[name]
+    return cast(nn.TextDecoder, decoder), p
+
+
+def _get_last_text(value: Any) -> str:
+    return read_messages(value if isinstance(value, list) else str(value), "assistant")[-1]["content"]
+
+
+GENERATION = Generation()

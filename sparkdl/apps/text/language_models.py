@@ -1,0 +1,136 @@
+"""The recipe of a language model: its defaults, and its comparison with the untuned model."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Collection
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._typing import Array
+from sparkdl.api.inspection.verdict import Verdict
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.finishing import FinishedLoop, Finisher
+from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
+from sparkdl.api.training.verdict import add_verdict, beats_baseline
+from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
+from sparkdl.apps.text.generation import GENERATION, find_decoder, get_mean_tokens
+from sparkdl.apps.text.networks import build_named_model
+from sparkdl.backends.base import BroadcastRef
+from sparkdl.data import DataInfo, DataSpec, ShardHandle
+from sparkdl.data.shards.shard import Shard
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.constraints import Constraints
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.sources import Decision, Source
+from sparkdl.errors import DataError
+from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
+from sparkdl.ops.int8 import has_int8_kernel
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.train import Metric, MetricSet
+
+SOURCE = Source("language models", __name__)
+BATCH = 16
+UPDATES = 100  # which few rows approach by more epochs
+MAX_EPOCHS = 3
+RATES = Rates(lora=2e-3, scales_lora=True)
+PASS_TOKENS = 0.85 * CHUNK_TOKENS  # a pass of several chunks would compute all but the first twice
+VERDICT_ROWS = 64
+
+
+class LanguageModelRecipe(Recipe):
+    """Trains LoRA adapters on the answers."""
+
+    operations = frozenset({"large batches"})
+
+    def name_rule(self, spec: DataSpec) -> Source:
+        return SOURCE
+
+    def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
+        if not get_mean_tokens(info)[0]:
+            raise DataError(
+                f"A training row must have at most {info.shape[0]:,} tokens; all {info.train_rows:,} have more. Raise "
+                "model.max_length, or shorten the rows."
+            )
+        training = apply_defaults(given.training, batch_size=BATCH)
+        epochs = math.ceil(UPDATES * training.batch_size / info.train_rows)
+        training = apply_defaults(training, epochs=min(epochs, MAX_EPOCHS))
+        if training.int8 is None and training.precision == "float32":
+            training = replace(training, int8=has_int8_kernel(training.dtype))
+        net = build_named_model(info, info.shape, 1)
+        return fill_finetuning_defaults(net, info, given._replace(training=training), RATES)
+
+    def build_network(self, info: DataInfo, origin: Origin) -> Any:
+        return partial(build_named_model, info)
+
+    def choose(
+        self, info: DataInfo, origin: Origin, constraints: Constraints, follow: Callable[[Recipe], Choice]
+    ) -> Choice:
+        choice = follow(self)
+        rows = constraints.given.training.microbatch_size or max(1, int(PASS_TOKENS / get_mean_tokens(info)[1]))
+        training = replace(choice.fit_spec.training, microbatch_size=rows)
+        decisions = [*choice.decisions, Decision(SOURCE, {"training": training})]
+        fit_spec = replace(choice.fit_spec, training=training)
+        return choice._replace(fit_spec=fit_spec, finisher=_UntunedComparison(), decisions=decisions)
+
+    def choose_search_metric(
+        self, spec: DataSpec, loss: nn.Loss | None, searched_keys: Collection[str]
+    ) -> tuple[str | None, Metric | None]:
+        return "val_loss", None
+
+
+class _UntunedComparison(Finisher):
+    """Scores a sample of the rows in floating point, with and without the adapters."""
+
+    def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
+        if not loop.is_assessed:
+            return model
+        compute = partial(_compute_verdict, model, loop)
+        return add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend, compute=compute)
+
+
+def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
+    info = loop.fit_spec.info
+    split = "valid" if info.valid_rows else "train"
+    rows = info.valid_rows or info.train_rows
+    stride = math.ceil(rows / VERDICT_ROWS)
+    metrics = loop.fit_spec.metrics
+    with loop.backend.share((Network(model.model, model.params), info, metrics)) as shared:
+        sums = loop.backend.tree_aggregate(loop.shards, partial(_score_shard, shared, split, stride), operator.add, 1)
+    tuned, untuned = map(metrics.results, sums)
+    sampled = math.ceil(rows / stride)
+    beats = beats_baseline(tuned, untuned, "loss", sampled) if tuned else None
+    warnings = []
+    if beats is False:
+        warnings.append(
+            f"the model is no better than the untuned model: its loss is {tuned['loss']:.4g} against "
+            f"{untuned['loss']:.4g}. Add rows, or change training.epochs or optimizer.lr"
+        )
+    name = GENERATION.baseline_name
+    return Verdict(split, rows, sampled, tuned, untuned, beats, (), tuple(warnings), baseline_name=name)
+
+
+def _score_shard(
+    shared: BroadcastRef[tuple[Network, DataInfo, MetricSet]], split: str, stride: int, handle: ShardHandle
+) -> Array:
+    """Return the metric sums (2, size) of the tuned and the untuned model on the split's every `stride`-th row."""
+    net, info, metrics = shared.value
+    sums = np.zeros((2, metrics.accumulator_size))
+    offset = sum(getattr(info, f"{split}_counts")[: handle.part])
+    with closing(Shard.open(getattr(handle, split))) as shard:
+        index = np.arange(-offset % stride, shard.rows, stride)
+        if not len(index):
+            return sums
+        rows = shard.gather(index)
+        x = info.preprocess(rows.x)
+        decoder, p = find_decoder(net)
+        for own, layer in zip(sums, (decoder, replace(decoder, lora_rank=0)), strict=True):
+            with net.model.use_arithmetic():
+                metrics.update(own, layer.forward(p, x, nn.Ctx(keep=False))[0], rows.y, rows.w)
+    return sums

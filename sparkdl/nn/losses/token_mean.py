@@ -1,0 +1,26 @@
+"""The loss of a language model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
+
+
+@dataclass(frozen=True)
+class TokenMean(Loss):
+    """Averages the cross-entropies that `TextDecoder` outputs over all answer tokens of a minibatch.
+
+    A long answer thus counts more than a short one, however the minibatch is divided among workers.
+
+    Shapes: outputs (N, L), which are 0 outside the answers; targets (N, K), whose first column counts a row's answer
+    tokens.
+    """
+
+    def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        weights = resolve_sample_weights(w, len(z))
+        dz = np.repeat(weights.astype(z.dtype)[:, None], z.shape[1], axis=1)
+        return float(weights @ z.sum(axis=1, dtype=np.float64)), float(weights @ y[:, 0]), dz

@@ -1,0 +1,55 @@
+"""The files that say how a language model reads a chat: its tokenizer, its template and the tokens that end answers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sparkdl.errors import InvalidValueError
+from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
+from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
+from sparkdl.pretrained.source import ModelSource
+
+GENERATION_CONFIG = "generation_config.json"
+TRIAL_CHAT = ({"role": "user", "content": "Why?"}, {"role": "assistant", "content": "Because."})
+
+
+def read_chat_files(source: ModelSource, config: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the content of tokenizer.json, and the configurations by file name, with the template and all stops.
+
+    Raises:
+        ValueError: If the model has no tokenizer.json, or no usable chat template.
+    """
+    options = (source.read_json("special_tokens_map.json") or {}) | (source.read_json(TOKENIZER_CONFIG) or {})
+    template = (source.read("chat_template.jinja") or b"").decode() or options.get("chat_template")
+    if isinstance(template, list):
+        template = {each["name"]: each["template"] for each in template}.get("default")
+    if not template or (content := source.read("tokenizer.json")) is None:
+        raise InvalidValueError(
+            f"the model has no {'tokenizer.json' if template else 'chat template'}. Choose an instruction-tuned model, "
+            'whose name usually ends in "Instruct"'
+        )
+    definition = content.decode()
+    generation = source.read_json(GENERATION_CONFIG) or {}
+    own = load_tokenizer(definition).token_to_id(_list_special_tokens(options).get("eos_token", ""))
+    listed = [generation.get("eos_token_id"), config.get("eos_token_id"), own]
+    stops = [token for each in listed for token in (each if isinstance(each, list) else [each]) if token is not None]
+    configs = {
+        TOKENIZER_CONFIG: options | {"chat_template": template},
+        GENERATION_CONFIG: generation | {"eos_token_id": list(dict.fromkeys(stops))},
+    }
+    build_chat_format(definition, configs).encode_example(TRIAL_CHAT)
+    return definition, configs
+
+
+def build_chat_format(definition: str, configs: Mapping[str, Any]) -> ChatFormat:
+    """Return the format that the results of `read_chat_files` describe."""
+    options = configs[TOKENIZER_CONFIG]
+    stops = tuple(configs[GENERATION_CONFIG]["eos_token_id"])
+    return ChatFormat(definition, options["chat_template"], _list_special_tokens(options), stops)
+
+
+def _list_special_tokens(options: Mapping[str, Any]) -> dict[str, str]:
+    tokens = {name: value for name, value in options.items() if name.endswith("_token")}
+    texts = {name: value["content"] if isinstance(value, dict) else value for name, value in tokens.items()}
+    return {name: text for name, text in texts.items() if isinstance(text, str)}
