@@ -215,6 +215,14 @@ def _text_ids(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.integers((1, 1, 0), 12, (rows, 3)).astype(float)
 
 
+def _token_counts(rng: np.random.Generator, rows: int) -> nn.Array:
+    return rng.integers(1, 4, (rows, 2)).astype(float)
+
+
+def _chats(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    return rng.integers(1, 5, shape) * [1, 1, -1, -1, 0]
+
+
 def _distributions(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.dirichlet(np.ones(4), rows)
 
@@ -354,6 +362,7 @@ _BOTTLENECK = nn.Sequential([nn.Conv2D(3, 1), nn.Tanh(), nn.Conv2D(4, 3)])
 
 _ENCODER = {"width": 4, "depth": 1, "heads": 2, "hidden": 5, "eps": 1e-3}
 _TOKEN_ENCODER = nn.TextEncoder(vocabulary=4, positions=6, pooling="none", **_ENCODER)
+_DECODER = nn.TextDecoder(vocabulary=4, key_heads=1, head_size=2, **_ENCODER)
 _SEGMENT_ENCODER = replace(_TOKEN_ENCODER, pooling="cls", token_types=2, segments=True)
 _OPERATORS = nn.OperatorGraph(
     [Argument("x", (3,))],
@@ -553,6 +562,14 @@ LAYERS = [
     ),
     LayerCase("text_encoder-tokens", _TOKEN_ENCODER, (4,), _indices, discrete=True),
     LayerCase("text_encoder-after-cls", replace(_TOKEN_ENCODER, pooling="mean_after_cls"), (4,), _indices, True),
+    LayerCase("text_decoder", _DECODER, (5,), _chats, discrete=True),
+    LayerCase(
+        "text_decoder-qwen",
+        replace(_DECODER, qkv_bias=True, head_norms=True, tied=False, lora_rank=1),
+        (5,),
+        _chats,
+        True,
+    ),
     LayerCase("pair_encoder", nn.PairEncoder(_SEGMENT_ENCODER, 6), (10,), _pairs, discrete=True),
     LayerCase("pair_encoder-separators", nn.PairEncoder(_TOKEN_ENCODER, 6, 2), (10,), _pairs, discrete=True),
     LayerCase("word_encoder", nn.WordEncoder(_TOKEN_ENCODER, 6), (1,), _tokens, discrete=True),
@@ -815,6 +832,7 @@ LOSSES = [
     LossCase("binary_hinge-squared", nn.BinaryHinge(2.0, squared=True), (3,), _binary(3)),
     LossCase("triplet", nn.Triplet(), (6,), _values()),
     LossCase("triplet-squared", nn.Triplet(0.5, squared=True), (3, 2), _values()),
+    LossCase("token_mean", nn.TokenMean(), (4,), _token_counts),
     LossCase("in_batch_contrastive", nn.InBatchContrastive(5.0), (3, 4), _text_ids),
     LossCase("sampled_softmax", nn.SampledSoftmax(), (3,), _values()),
     LossCase("cosine_distance", nn.CosineDistance(), (3,), _values(3)),
@@ -1021,6 +1039,7 @@ METRICS = [
     MetricCase("auc", metrics.AUC(), _SOFTMAX, (2,), _binary()),
     MetricCase("auc-logit", metrics.AUC(bins=64), _LOGIT, (1,), _binary()),
     MetricCase("recall_at_k", metrics.RecallAtK(2), _SOFTMAX, (4,), _labels),
+    MetricCase("perplexity", metrics.Perplexity(), nn.TokenMean(), (4,), _token_counts),
     MetricCase("match_accuracy", metrics.MatchAccuracy(), nn.InBatchContrastive(), (3, 4), _text_ids),
     MetricCase("rmse", metrics.RootMeanSquaredError(), _MSE, (2,), _values(2)),
     MetricCase("pinball", metrics.Pinball(), nn.Quantile(0.9), (1,), _values()),

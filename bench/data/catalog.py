@@ -64,6 +64,9 @@ DATASETS = (
         13_784,
         700,
     ),
+    Dataset(
+        "language/restaurants.parquet", language.convert_restaurants, _find("e2e-dev.csv", "e2e-test.csv"), 9_365, 4_693
+    ),
     Dataset("tabular/adult-train.csv", Path.read_bytes, _find("adult-train.csv"), 32_561),
     Dataset("tabular/adult-test.csv", Path.read_bytes, _find("adult-test.csv"), 16_281),
     Dataset("tabular/amazon-access.csv", Path.read_bytes, _find("amazon-access.csv"), 32_770),

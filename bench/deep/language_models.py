@@ -140,7 +140,9 @@ def compare_speed(sides: list[str]) -> None:
         timer = FirstSteps(5)
         if side == "peft":
             timer.cpu = train_rival(uniform)[1]
-            timed = pd.concat([split_by_length(uniform, tokenizer, BATCH)[i] for i in np.random.default_rng(0).permutation(5)[1:]])
+            timed = pd.concat(
+                [split_by_length(uniform, tokenizer, BATCH)[i] for i in np.random.default_rng(0).permutation(5)[1:]]
+            )
         else:
             fit(rows, timer, int8=side == "int8")
             timed = rows
@@ -211,7 +213,10 @@ def measure_start(is_imported: bool) -> float:
         module, tokenizer = load_rival(has_adapters=True)
         columns = {name: values.tolist() for name, values in tokenize(rows, tokenizer).items()}
         spec = sparkdl.DataSpec({name: name for name in ("input_ids", "attention_mask")}, "labels")
-        options = {"training": {"batch_size": 2, "dashboard": False}, "callbacks": [timer, sparkdl.Progress(quiet=True)]}
+        options = {
+            "training": {"batch_size": 2, "dashboard": False},
+            "callbacks": [timer, sparkdl.Progress(quiet=True)],
+        }
         started = time.perf_counter()
         sparkdl.fit(pd.DataFrame(columns), module, spec, workers=1, **options)
     return 2 * timer.wall[0] - timer.wall[1] - started

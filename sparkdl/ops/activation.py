@@ -121,6 +121,19 @@ def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> tuple[Array, Array]
     return silu_grad(x, s, dy * values), dy * gate
 
 
+@dispatch_to("sparkdl.ops.fast.activation")
+def gate_halves(x: Array) -> Array:
+    """Apply `gate_by_silu` to the left and the right half of x (N, 2 H)."""
+    y: Array = gate_by_silu(*np.hsplit(x, 2))
+    return y
+
+
+@dispatch_to("sparkdl.ops.fast.activation")
+def gate_halves_grad(x: Array, dy: Array) -> Array:
+    """Compute the input gradient (N, 2 H) of `gate_halves`."""
+    return np.hstack(gate_by_silu_grad(*np.hsplit(x, 2), dy))
+
+
 def log_sigmoid(x: Array) -> Array:
     """Compute y = log(1 / (1 + e^-x)) = -log(1 + e^-x)."""
     return -softplus(-x)

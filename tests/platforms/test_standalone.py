@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import sys
 import time
@@ -17,6 +18,7 @@ import pytest
 from sparkdl.cli import job
 from sparkdl.config import load
 from tests.support import waits
+from tests.support.pretrained import GOLDEN
 from tests.support.spark_processes import JVM, ROOT, environment
 from tests.support.standalone import Host, Process, StandaloneCluster
 
@@ -33,10 +35,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StandaloneClus
         yield running
 
 
-def submit(cluster: StandaloneCluster, *args: str, job: str = "train") -> Process:
+def submit(cluster: StandaloneCluster, *args: str, job: str = "train", conf: Path = CONF) -> Process:
     properties = ("ui.enabled=false", "executor.memory=512m", f"executor.extraJavaOptions={JVM}")
     flags = [word for setting in properties for word in ("--conf", f"spark.{setting}")]
-    command = ["submit", "--master", cluster.url, "--no-package", *flags, job, CONF, *args]
+    command = ["submit", "--master", cluster.url, "--no-package", *flags, job, conf, *args]
     return cluster.start(cluster.master, sys.executable, "-m", "sparkdl", *command)
 
 
@@ -73,6 +75,27 @@ def test_job_survives_a_hung_executor(cluster: StandaloneCluster, tmp_path: Path
     while suspended in cluster.executors():
         assert time.monotonic() < deadline
         time.sleep(0.1)
+
+
+def test_a_language_model_on_the_ring_survives_a_killed_executor(cluster: StandaloneCluster, tmp_path: Path) -> None:
+    """A tiny model with room for the sample's rows replaces the download. The result equals that of a calm run."""
+    model = shutil.copytree(GOLDEN / "llama", tmp_path / "llama")
+    config = json.loads((model / "config.json").read_text()) | {"max_position_embeddings": 1024}
+    (model / "config.json").write_text(json.dumps(config))
+    conf = ROOT / "conf" / "restaurants-ring.toml"
+
+    def configure(name: str, **more: object) -> list[str]:
+        sizes = {"training__epochs": 3, "training__workers": 2, "model__max_new_tokens": 4}
+        return overrides(
+            tmp_path / name, model__name=model, checkpoint__folder=tmp_path / f"{name}.ck", **sizes, **more
+        )
+
+    training = submit(cluster, *configure("hit"), "--verbose", conf=conf)
+    training.wait_for(r"epoch +1/")
+    os.kill(cluster.executors()[0], signal.SIGKILL)
+    assert "restart 1 of" in training.finish()
+    job.train(load(conf, configure("calm", training__backend="threads")[1::2]), None)
+    assert read_metrics(tmp_path / "hit")["test.loss"] == pytest.approx(read_metrics(tmp_path / "calm")["test.loss"])
 
 
 def test_doctor_waits_for_executors_and_passes(cluster: StandaloneCluster) -> None:

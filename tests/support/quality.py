@@ -217,6 +217,16 @@ def tag_words(seed):
     return Outcome(compute_mse(model.predict(rows[400:]), expected), model, rows[400:])
 
 
+def answer_prompts(seed):
+    """A tiny language model with random weights learns to name a prompt's first letter. The error is the test loss."""
+    rng = np.random.default_rng(DATA_SEED)
+    prompts = [f"{letter} {number}?" for letter, number in zip(rng.choice(list("abcd"), 500), range(500), strict=True)]
+    rows = pd.DataFrame({"prompt": rng.permutation(prompts)})
+    rows["y"] = rows["prompt"].str[0] * 2
+    model = fit(rows[:400], {"label": "y"}, seed, str(Path(__file__).parents[1] / "golden/pretrained/llama"))
+    return Outcome(model.evaluate(rows[400:], 1)["loss"], model, rows[400:])
+
+
 def make_related_rows():
     """Return four columns that follow from two hidden values."""
     rng = np.random.default_rng(DATA_SEED)
@@ -279,7 +289,7 @@ NEWER_PROGRAMS = {
     "recommendation": recommend,
 }
 # No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {"tagging": (tag_words, 0.01)}
+UNRELEASED_PROGRAMS = {"tagging": (tag_words, 0.01), "generation": (answer_prompts, 0.25)}
 FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | dict.fromkeys(("segmentation", "short_cnn"), (0, 6))
 PROGRAMS = {
     "classification": classify,

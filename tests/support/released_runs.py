@@ -65,6 +65,9 @@ if releases.VERSION >= (0, 6):
     )
 if releases.VERSION >= (0, 7):
     TASKS["tagging"] = Case({"name": "bert", "tune": "lora"}, describe_table("tagging", "y", features=("words",)))
+    TASKS["generation"] = Case(
+        {"name": "llama", "lora_rank": 1}, describe_table("generation", "y", features=("prompt",))
+    )
 REGRESSION = TASKS["regression"]
 FITS = TASKS | {
     "bagged": REGRESSION._replace(net=TABULAR | {"bags": 2}, blocks=12),  # enough rows for the defaults of bagging
@@ -80,6 +83,7 @@ COMMAND = "train_command"
 
 def copy_encoder():
     shutil.copytree(releases.GOLDEN.parent / "pretrained" / "bert", ENCODER["encoder"])
+    shutil.copytree(releases.GOLDEN.parent / "pretrained" / "llama", "llama")
 
 
 def make_masks(seed):
@@ -92,7 +96,14 @@ def make_tagged_words(seed):
     return pa.table({"words": words.tolist(), "y": np.where(words == "card", "B-THING", "O").tolist()})
 
 
+def make_answers(seed):
+    words = np.random.default_rng(seed).choice(["my", "the", "card", "fee"], (2, 48))
+    return pa.table({"prompt": list(map(" ".join, words.T)), "y": words[0]})
+
+
 def make_rows(case):
+    if case is TASKS.get("generation"):
+        return make_answers(0)
     if case is TASKS.get("tagging"):
         return make_tagged_words(0)
     if case is TASKS.get("segmentation"):
@@ -149,6 +160,8 @@ def score(name, model):
         return model.predict(make_masks(1)[:1]).ravel().tolist()
     if name == "tagging":
         return model.predict(make_tagged_words(1)[:2]).ravel().tolist()
+    if name == "generation":
+        return [model.evaluate(make_answers(1), 1)["loss"]]
     kinds = {"forecasting": "forecaster", "recommendation": "recommender"}
     return releases.score_later_model(kinds.get(name, name), model)
 

@@ -23,7 +23,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks import Task
 
 if TYPE_CHECKING:
@@ -58,6 +58,8 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
 
         given = given._replace(modality=read_architecture(str(given.network)).modality)
     if given.modality == "chat":
+        if given.task not in (None, GENERATION):
+            raise ConfigError(f"A language model has the task {GENERATION!r}; got {given.task!r}. Omit the task.")
         given = given._replace(task=GENERATION)
     open_tasks = (TAGGING,) if given.may_be_module else (None, "classification", TAGGING)
     if given.task in open_tasks and given.reads_contents and len(spec.label_columns) == 1:

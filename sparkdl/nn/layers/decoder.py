@@ -16,7 +16,7 @@ from sparkdl.nn.layers.encoders import EMBEDDING_INIT
 from sparkdl.nn.layers.layer_norm import RMSNorm
 from sparkdl.nn.layers.packed_transformer import NO_POOLING, PackedTransformer, TransformerPass
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE
-from sparkdl.ops.activation import silu, silu_grad
+from sparkdl.ops.activation import gate_halves, gate_halves_grad
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.embedding import embed_grad
 from sparkdl.ops.matmul import matmul
@@ -169,16 +169,13 @@ class DecoderPass(TransformerPass):
         return self.predicting if block == self.net.depth - 1 else slice(None)
 
     def _apply_mlp(self, p: Params, x: Array) -> Array:
-        gate, up = map(np.ascontiguousarray, np.hsplit(self._apply_dense(p["up"], x), 2))
-        opened, sigmoid = silu(gate)
-        self._save_for_backward((gate, up, sigmoid))
-        opened *= up
-        return self._apply_dense(p["down"], opened)
+        joined = self._apply_dense(p["up"], x)
+        self._save_for_backward(joined)
+        return self._apply_dense(p["down"], gate_halves(joined))
 
     def _backprop_mlp(self, p: Params, dy: Array, g: Grads) -> Array:
         d = self._backprop_dense(p["down"], dy, g["down"])
-        gate, up, sigmoid = self.tape.pop()
-        return self._backprop_dense(p["up"], np.hstack([silu_grad(gate, sigmoid, d * up), d * gate * sigmoid]), g["up"])
+        return self._backprop_dense(p["up"], gate_halves_grad(self.tape.pop(), d), g["up"])
 
     def _split_kinds(self, heads: Array) -> list[Array]:
         """Return views of the queries, keys and values in (T, heads + 2 key_heads, d)."""

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
+from sparkdl.compiled import Real, Real1, Real2, float32_kernel, kernel, supports_dtypes
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -144,6 +144,24 @@ def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> Any:
     return dx, dvalues
 
 
+def gate_halves(x: Array) -> Any:
+    """Gate the right half of each row by its left half, without copying the halves."""
+    if x.dtype != np.float32:
+        return NotImplemented
+    y = allocate_aligned((len(x), x.shape[1] // 2), x.dtype)
+    _gate_rows(np.ascontiguousarray(x), y)
+    return y
+
+
+def gate_halves_grad(x: Array, dy: Array) -> Any:
+    """Compute the input gradient of `gate_halves`."""
+    if not x.dtype == dy.dtype == np.float32:
+        return NotImplemented
+    dx = allocate_aligned(x.shape, x.dtype)
+    _gate_rows_grad(np.ascontiguousarray(x), np.ascontiguousarray(dy), dx)
+    return dx
+
+
 def _run_elementwise(compute: Callable[..., None], x: Array, *others: Any) -> Any:
     """Return the output of an elementwise kernel for x and `others`, or NotImplemented if their shapes differ."""
     if any(isinstance(each, np.ndarray) and each.shape != x.shape for each in others):
@@ -255,6 +273,33 @@ def _compute_silu_gate_grad(x: Real1, values: Real1, dy: Real1, dx: Real1, dvalu
         d = dy[i] * s
         dx[i] = d * values[i] * (ONE + v * (ONE - s))
         dvalues[i] = d * v
+
+
+@float32_kernel
+def _gate_rows(x: Real2, y: Real2) -> None:
+    prefer_widest_vectors(x)
+    half = y.shape[1]
+    for row in range(len(x)):
+        gates = x[row, :half]
+        values = x[row, half:]
+        for i in range(half):
+            y[row, i] = gates[i] * elementary.sigmoid(gates[i]) * values[i]
+
+
+@float32_kernel
+def _gate_rows_grad(x: Real2, dy: Real2, dx: Real2) -> None:
+    prefer_widest_vectors(x)
+    half = dy.shape[1]
+    for row in range(len(x)):
+        gates = x[row, :half]
+        values = x[row, half:]
+        dvalues = dx[row, half:]
+        for i in range(half):  # LLVM vectorizes no loop that writes to both halves
+            dvalues[i] = elementary.sigmoid(gates[i])
+        for i in range(half):
+            dx[row, i] = dy[row, i] * dvalues[i] * values[i] * (ONE + gates[i] * (ONE - dvalues[i]))
+        for i in range(half):
+            dvalues[i] *= dy[row, i] * gates[i]
 
 
 @float32_kernel

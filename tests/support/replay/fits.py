@@ -136,6 +136,7 @@ TASKS = {
     "reconstruction": table(MLP, ["x", "z"], None, "reconstruction", spec={"task": "autoencoder"}),
     "segmentation": images({"name": "unet", "filters": [4, 8]}, ["pixels"], "mask", "segmentation"),
     "tagging": mixed(BERT, ["words"], "word_tags", "tagging"),
+    "generation": mixed({"name": str(PRETRAINED / "llama"), "max_new_tokens": 4}, ["note"], "reply", "generation"),
     "tagged_steps": mixed({"name": "lstm_classifier", "units": 8}, ["series"], "step_classes", "tagging"),
     "text_pairs": mixed(
         "tabular", ["note", "reply"], None, "text_pairs", spec={"task": "text_pairs", **encode_text(tune="full")}

@@ -15,7 +15,7 @@ from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.inputs import Input, Inputs
-from sparkdl.ops.activation import gate_by_silu, gate_by_silu_grad, relu
+from sparkdl.ops.activation import gate_by_silu, gate_by_silu_grad, gate_halves, gate_halves_grad, relu
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.embedding import scatter_columns
 from sparkdl.ops.scratch import allocate_aligned
@@ -121,6 +121,8 @@ def test_a_partial_vector_is_stored_without_touching_its_neighbors(dtype):
 def test_silu_gate_matches_numpy():
     x, values, dy = 30 * draw(3, 5, 37)
     assert_kernels_match_numpy(lambda: (gate_by_silu(x, values), *gate_by_silu_grad(x, values, dy)), 1e-6)
+    joined = np.hstack([x, values])
+    assert_kernels_match_numpy(lambda: (gate_halves(joined), gate_halves_grad(joined, dy)), 1e-6)
 
 
 @pytest.mark.parametrize("classes", [3, 16, 37])

@@ -33,7 +33,8 @@ def test_every_strategy_and_task_has_a_fit_and_every_quality_program_can_be_sele
 @pytest.mark.long
 def test_every_kind_of_column_has_a_fit(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    encodings = [fits.train(f, f.make_rows()).data.preprocess for f in (*fits.INPUTS.values(), fits.TASKS["tagging"])]
+    chosen = *fits.INPUTS.values(), fits.TASKS["tagging"], fits.TASKS["generation"]
+    encodings = [fits.train(fit, fit.make_rows()).data.preprocess for fit in chosen]
     kinds = {type(kind) for encoding in encodings for kind in getattr(encoding, "column_kinds", {}).values()}
     assert kinds == {kind for name, kind in KINDS.items() if name != "padded_tensor"}  # which needs PyTorch
 

@@ -90,7 +90,8 @@ def fit(name, rows=None, **options):
 
 def test_every_registered_kind_has_a_case():
     # Only PyTorch modules take the first; see test_torch_arguments.py. Only taggers take the second; see below.
-    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "tagged_text"}
+    # Only language models take the third; see test_language_models.py.
+    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "tagged_text", "chat"}
 
 
 @pytest.mark.long
