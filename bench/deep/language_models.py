@@ -110,13 +110,15 @@ def split_by_length(rows: pd.DataFrame, tokenizer: Any, size: int) -> list[pd.Da
     return [rows.iloc[order[start : start + size]] for start in range(0, len(rows), size)]
 
 
-def train_rival(rows: pd.DataFrame) -> tuple[Any, list[float]]:
-    """Train with sparkdl's default hyperparameters. Return the model, and the CPU time at the end of each step."""
+def train_rival(rows: pd.DataFrame) -> tuple[Any, float]:
+    """Train with sparkdl's default hyperparameters. Return the model, and the CPU seconds after a warm-up."""
     model, tokenizer = load_rival(has_adapters=True)
     batches = split_by_length(rows, tokenizer, BATCH)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], LR, weight_decay=0, fused=True)
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, len(batches) // 10, len(batches))
-    ends = []
+    model(**tokenize(rows[:RIVAL_PASS], tokenizer)).loss.backward()
+    optimizer.zero_grad()
+    started = time.process_time()
     for index in np.random.default_rng(0).permutation(len(batches)):
         passes = [tokenize(part, tokenizer) for part in split_by_length(batches[index], tokenizer, RIVAL_PASS)]
         tokens = sum(int((each["labels"] >= 0).sum()) for each in passes)
@@ -125,29 +127,22 @@ def train_rival(rows: pd.DataFrame) -> tuple[Any, list[float]]:
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-        ends.append(time.process_time())
-    return model, ends
+    return model, time.process_time() - started
 
 
 def compare_speed(sides: list[str]) -> None:
-    """Print the tokens per CPU second after the first step. Rows of equal length would give the rival no padding."""
-    rows = read(5 * BATCH)
-    rates = {}
-    rival_rows = read(32 * BATCH)  # so that the rival's batches are as uniform as in a long fit
+    """Print the tokens per CPU second on four batches, each as uniform in length as the rival's in a long fit."""
     _, tokenizer = load_rival()
-    uniform = pd.concat(split_by_length(rival_rows, tokenizer, BATCH)[3::6])
+    rows = pd.concat(split_by_length(read(32 * BATCH), tokenizer, BATCH)[4::8])
+    tokens = int(tokenize(rows, tokenizer)["attention_mask"].sum())
+    rates = {}
     for side in sides:
-        timer = FirstSteps(5)
         if side == "peft":
-            timer.cpu = train_rival(uniform)[1]
-            timed = pd.concat(
-                [split_by_length(uniform, tokenizer, BATCH)[i] for i in np.random.default_rng(0).permutation(5)[1:]]
-            )
+            seconds = train_rival(rows)[1]
         else:
-            fit(rows, timer, int8=side == "int8")
-            timed = rows
-        tokens = float(tokenize(timed, tokenizer)["attention_mask"].sum()) / len(timed) * 4 * BATCH
-        rates[side] = tokens / (timer.cpu[-1] - timer.cpu[0])
+            fit(rows, timer := FirstSteps(8), int8=side == "int8", epochs=2)
+            seconds = timer.cpu[7] - timer.cpu[3]
+        rates[side] = tokens / seconds
         print(f"{side}: {rates[side]:.0f} tokens/s, {rates[side] / rates.get('peft', np.nan):.2f} of PEFT", flush=True)
 
 
@@ -290,6 +285,7 @@ def main() -> None:
     parser.add_argument("parts", nargs="+", choices=PARTS)
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES, help="for speed, loss and memory")
     args = parser.parse_args()
+    transformers.logging.disable_progress_bar()
     allocator.retain_freed_memory()
     for part in args.parts:
         PARTS[part](args.sides)

@@ -131,7 +131,8 @@ def gate_halves(x: Array) -> Array:
 @dispatch_to("sparkdl.ops.fast.activation")
 def gate_halves_grad(x: Array, dy: Array) -> Array:
     """Compute the input gradient (N, 2 H) of `gate_halves`."""
-    return np.hstack(gate_by_silu_grad(*np.hsplit(x, 2), dy))
+    gates, values = np.hsplit(x, 2)
+    return np.hstack(gate_by_silu_grad(gates, values, dy))
 
 
 def log_sigmoid(x: Array) -> Array:

@@ -45,5 +45,7 @@ def rotate_blocks(x: Array) -> Array:
 
 @functools.cache
 def _build_hadamard(size: int, dtype: np.dtype[Any]) -> Array:
-    signs = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]])] * (size.bit_length() - 1), np.ones((1, 1)))
+    signs: Array = np.ones((1, 1))
+    while len(signs) < size:
+        signs = np.kron(signs, [[1, 1], [1, -1]])
     return np.asarray(signs / np.sqrt(size), dtype)

@@ -65,12 +65,12 @@ def test_networks_have_rows() -> None:
 
 
 def test_booleans_and_optional_parts_are_tested_off_and_on() -> None:
-    """A field of type bool, or one that may be None, takes both values somewhere in the rows."""
+    """An argument of type bool, or one that may be None, takes both values somewhere in the rows."""
     seen: dict[tuple[type, str], set[bool]] = {}
     for case in catalogue.LAYERS:
         for layer in inner_layers(case.layer, case.in_shape):
             for f in dataclasses.fields(layer):
-                if f.type == "bool" or str(f.type).endswith("| None"):
+                if f.init and (f.type == "bool" or str(f.type).endswith("| None")):
                     seen.setdefault((type(layer), f.name), set()).add(bool(getattr(layer, f.name)))
     assert (nn.Dense, "bias") in seen
     assert {key for key, values in seen.items() if values != {False, True}} == set()

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from sparkdl import nn
 from sparkdl._compat import list_public_names
 from sparkdl._typing import Array
 from sparkdl.train import metrics as package
@@ -124,6 +125,8 @@ def test_perfect_and_wrong_predictions_score_differently(case: MetricCase) -> No
     z, y, w = batch(case)
     if case.loss.target == "classes":
         good = np.where(np.arange(case.out_shape[-1]) == y[..., None], 20.0, -20.0)
+    elif isinstance(case.loss, nn.TokenMean):  # whose outputs are losses
+        good = np.full_like(z, 1e-6)
     else:
         good = y.reshape(z.shape) * 40.0 - (20.0 if case.loss.from_logits else 39.0 * y.reshape(z.shape))
     best, worst = (figures(case, sums(case, s * good, y, w))[case.metric.name] for s in (1, -1))

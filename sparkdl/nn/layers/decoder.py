@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -32,7 +32,8 @@ class TextDecoder(PackedTransformer):
 
     The input holds token IDs plus one, followed by zeros. A negative ID marks a token of an answer. The output is the
     cross-entropy of each such token, given the tokens before it, and 0 elsewhere. Leading tokens that the samples have
-    in common, such as a system prompt, are computed once. The other arguments are those of `PackedTransformer`.
+    in common, such as a system prompt, are computed once. The arguments `width`, `depth`, `heads`, `hidden`, `eps`,
+    `dropout` and `lora_rank` are those of `PackedTransformer`.
 
     Shapes: input and output (N, L).
 
@@ -62,7 +63,14 @@ class TextDecoder(PackedTransformer):
     head_norms: bool = False
     tied: bool = True
     eps: float = 1e-6
-    pooling: str = NO_POOLING
+    # The options of encoders do not apply.
+    activation: str = field(default="gelu", init=False, repr=False)
+    pooling: str = field(default=NO_POOLING, init=False, repr=False)
+    normalize: bool = field(default=False, init=False, repr=False)
+    relative_bias: bool = field(default=False, init=False, repr=False)
+    prompt_tokens: int = field(default=0, init=False, repr=False)
+    head: Layer | None = field(default=None, init=False, repr=False)
+    output_dim: int = field(default=0, init=False, repr=False)
 
     def _check_heads(self) -> None:
         for name in ("vocabulary", "key_heads", "head_size"):
@@ -200,8 +208,8 @@ class DecoderPass(TransformerPass):
         k, v = (np.repeat(each, self.net.heads // self.net.key_heads, axis=1) for each in (k, v))
         y = np.empty(q.shape, q.dtype)
         weights = [
-            attention(*inputs, None, True, out, for_backward=self.ctx.keep)
-            for *inputs, out in self._iter_groups(q, k, v, y)
+            attention(queries, keys, values, None, True, out, for_backward=self.ctx.keep)
+            for queries, keys, values, out in self._iter_groups(q, k, v, y)
         ]
         self._save_for_backward((q, k, v, weights))
         return y
@@ -212,8 +220,8 @@ class DecoderPass(TransformerPass):
         q, k, v, weights = self.tape.pop()
         dq, dk, dv = np.empty((3, *q.shape), q.dtype)
         groups = self._iter_groups(q, k, v, self._scatter(djoined, self.own[kept]), dq, dk, dv)
-        for P, views in zip(weights, groups, strict=True):
-            attention_grad(*views[:3], P, *views[3:], causal=True)
+        for P, (queries, keys, values, dout, dqueries, dkeys, dvalues) in zip(weights, groups, strict=True):
+            attention_grad(queries, keys, values, P, dout, dqueries, dkeys, dvalues, causal=True)
         dk, dv = (each.reshape(len(q), net.key_heads, -1, net.head_size).sum(axis=2) for each in (dk, dv))
         whole = np.concatenate([dq, dk, dv], axis=1)
         dheads = whole[self.own]

@@ -134,7 +134,7 @@ LIBRARIES = {
     "tqdm": {"train"},
     "numba": {"compiled"},
     "llvmlite": {"compiled"},
-    "jinja2": {"api", "cli", "dashboard", "lake"},
+    "jinja2": {"api", "cli", "dashboard", "lake", "pretrained"},
     "obstore": {"storage"},
     "cryptography": {"comm", "storage"},
     "tomli": {"versions"},

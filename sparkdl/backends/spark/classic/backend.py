@@ -59,7 +59,7 @@ class SparkBackend(BaseSparkBackend):
     @property
     def hidden_memory_limit(self) -> int | None:
         """The off-heap bytes of one task on YARN, which kills a container that exceeds its size."""
-        return get_task_memory_limit(self._context) if self._context.master.startswith("yarn") else None
+        return get_task_memory_limit(self._context) if str(self._context.master).startswith("yarn") else None
 
     @property
     def max_result_bytes(self) -> int | None:
