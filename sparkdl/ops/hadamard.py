@@ -14,8 +14,8 @@ import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.ops.matmul import matmul
 
 BLOCK = 64
 
@@ -27,8 +27,7 @@ class RotatedInt8Matrix(Int8Matrix):
     @classmethod
     def quantize(cls, W: Array) -> Self:
         size = int(np.gcd(len(W), BLOCK))
-        rotated = _build_hadamard(size, W.dtype) @ W.reshape(-1, size, W.shape[1])
-        return super().quantize(rotated.reshape(W.shape))
+        return super().quantize((_build_hadamard(size, W.dtype) @ W.reshape(size, -1)).reshape(W.shape))
 
     def multiply(self, x: Array, bias: Array | None) -> Array:
         return super().multiply(rotate_blocks(x), bias)
@@ -37,10 +36,14 @@ class RotatedInt8Matrix(Int8Matrix):
         return rotate_blocks(super().__array__(dtype).T).T
 
 
+@dispatch_to("sparkdl.ops.fast.hadamard")
 def rotate_blocks(x: Array) -> Array:
-    """Return x H for x (R, K), which is its own inverse. H has blocks of 64, or of a power of two that divides K."""
+    """Return x H for x (R, K), which is its own inverse.
+
+    H mixes each 64 evenly spaced values, or as many as the largest power of two that divides K.
+    """
     size = int(np.gcd(x.shape[1], BLOCK))
-    return matmul(x.reshape(-1, size), _build_hadamard(size, x.dtype)).reshape(x.shape)
+    return np.asarray(_build_hadamard(size, x.dtype) @ x.reshape(len(x), size, x.shape[1] // size)).reshape(x.shape)
 
 
 @functools.cache

@@ -159,4 +159,4 @@ def _compute_accumulator_bounds(w: Array) -> Array:
 def _pad_to_tiles(w: Array) -> Array:
     """Zero-pad the weights w (K, M) to a multiple of the block size of the int8 matrix product."""
     rows, columns = w.shape
-    return np.pad(w, ((0, -rows % GROUP), (0, -columns % COLUMNS)))
+    return np.pad(w, ((0, -rows % GROUP), (0, -columns % COLUMNS))) if rows % GROUP or columns % COLUMNS else w
