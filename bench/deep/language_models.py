@@ -190,7 +190,7 @@ def compare_generation(sides: list[str]) -> None:
         fastest = min(fastest, seconds := time.process_time() - started)
         print(f"transformers in batches of {size}: {seconds:.1f} s", flush=True)
     for side, own in (("float32", model), ("int8", model.quantized())):
-        own.with_generation(max_new_tokens=2).predict_labels(rows[:2])  # loads the kernels
+        own.predict_labels(rows[:2])  # loads the kernels
         started = time.process_time()
         equal = (own.predict_labels(rows) == expected).sum()
         seconds = time.process_time() - started
@@ -241,7 +241,8 @@ class WorkerMemory(FirstSteps):
 
 def show_memory(sides: list[str]) -> None:
     """Train on two Spark workers, with one row each, so that the activations hide no copy of the weights."""
-    with SparkSession.builder.master("local[2]").config("spark.driver.memory", "3g").getOrCreate() as spark:
+    settings = {"spark.driver.memory": "3g", "spark.ui.showConsoleProgress": "false"}
+    with SparkSession.builder.master("local[2]").config(map=settings).getOrCreate() as spark:
         for side in sorted({*sides} - {"peft"}):
             print(side, flush=True)
             fit(spark.createDataFrame(read(16)), WorkerMemory(3), 2, batch_size=2, int8=side == "int8")

@@ -29,6 +29,7 @@ from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries, record_ml_attributes
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.memory_limit import name_memory_limit
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.stats.time_split import count_times, list_counted_columns
@@ -36,7 +37,7 @@ from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
-from sparkdl.data.text.encoders import load_encoders
+from sparkdl.data.text.encoders import drop_unread_weights, load_encoders
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_WORKERS, check_limit
 from sparkdl.resources import available_cpus, is_cluster_driver, list_local_dirs
@@ -321,8 +322,11 @@ class _SparkSource:
 
         if spec.pads_labels:
             spec = spec.pad_labels(max(1, *self.measure_lengths(spec, spec.label_name)))
-        has_encoder = bool(select_pretrained(spec.columns))
-        share = partial(broadcast_cached, self.rows.sparkSession) if has_encoder else None
+
+        def share_encoders(packings: Sequence[RowStorageSpec]) -> Any:
+            return broadcast_cached(self.rows.sparkSession, list(map(drop_unread_weights, packings)))
+
+        share = share_encoders if select_pretrained(spec.columns) else None
         write = partial(write_shards, self.rows, shards=placement, valid_df=self._valid, share=share, **self._fitted)
         known = _find_label_format(spec, get_saved_reader_settings(self.rows), self._info)
         with write_with_nonempty_splits(write, spec, _label_format=known) as shards:

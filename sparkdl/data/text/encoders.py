@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.info import DataInfo
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -176,6 +177,19 @@ def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
     return _attach_pretrained_encoders(
         info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}
     )
+
+
+def drop_unread_weights(packing: RowStorageSpec) -> RowStorageSpec:
+    """Return the description of the rows without the weights of fine-tuned encoders, which reading does not use."""
+
+    def drop(kind: Kind) -> Kind:
+        if isinstance(kind, PretrainedKind) and kind.is_fine_tuned and kind.is_loaded:
+            return kind.with_encoder(kind.get_encoder().without_weights())
+        return kind
+
+    spec = replace(packing.spec, columns={name: drop(kind) for name, kind in packing.spec.columns.items()})
+    table = tuple(replace(column, kind=drop(column.kind)) for column in packing.features.table)
+    return replace(packing, spec=spec, features=replace(packing.features, table=table))
 
 
 def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str, is_legacy: bool = False) -> Encoder:

@@ -12,6 +12,8 @@ import pytest
 import sparkdl
 from sparkdl.api.training import memory
 from sparkdl.backends import LocalBackend
+from sparkdl.backends.spark import broadcast
+from sparkdl.backends.spark.serialization import to_bytes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import generation
 from sparkdl.pretrained import loading
@@ -197,10 +199,19 @@ def test_a_server_returns_and_logs_text(untuned):
     assert served.tabulate_logged([logged])["prediction"].to_pylist() == answers.tolist()
 
 
-def test_spark_trains_on_chats_and_adds_the_answers(spark):
+def test_spark_trains_on_chats_and_adds_the_answers(spark, monkeypatch):
+    sizes = []
+    share = broadcast.broadcast_cached
+
+    def measure(session, value):
+        sizes.append(len(to_bytes(value)))
+        return share(session, value)
+
+    monkeypatch.setattr(broadcast, "broadcast_cached", measure)
     rows = [(chat(row["prompt"], row["y"]),) for row in UNEVEN.to_pylist()]
     df = spark.createDataFrame(rows, "messages array<struct<role: string, content: string>>")
     tuned = fit_briefly(df, net={"name": LLAMA, "max_new_tokens": 5}, workers=2, training={"int8": True})
+    assert sizes[0] < tuned.params.nbytes / 4  # reading the rows needs only the tokenizer
     scored = tuned.transform(df).toPandas()
     assert scored["prediction"].tolist() == tuned.predict_labels([each for (each,) in rows]).tolist()
 
