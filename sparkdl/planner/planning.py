@@ -133,12 +133,9 @@ class TrainingPlan:
             return f"{first}. More workers were not simulated."
         if self.epoch_s(self.mode, best) * batch_planning.SLOWDOWN_TOLERANCE >= recommended_s:
             return f"{first}. More workers would not be much faster."
-        free = self.workers < (self.conditions.slots or 0)
-        why = (
-            "The other task slots would not shorten the whole fit much"
-            if free
-            else "The cluster has no more task slots"
-        )
+        why = "More workers would not shorten the whole fit much"
+        if self.conditions.slots is not None and self.workers >= self.conditions.slots:
+            why = "The cluster has no more task slots"
         return f"{first}. {why}; with {best} it would take {_format_duration(self.epoch_s(self.mode, best))}."
 
     def plot(self, path: str | None = None) -> Figure:

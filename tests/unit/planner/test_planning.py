@@ -79,6 +79,16 @@ def test_plan_uses_cluster_measurements(spark: SparkSession, digits: tuple[DataF
     assert result.recommendation_reason in text
 
 
+@pytest.mark.long
+def test_only_a_known_cluster_runs_out_of_slots() -> None:
+    result = replace(sparkdl.plan(load(CONF, [CLASSES, *FREE]), workers=(1, 2)), workers=1)
+    first, second = result.rows[result.mode]
+    result = replace(result, rows={result.mode: [first, second._replace(samples_per_s=2 * first.samples_per_s)]})
+    assert "would not shorten the whole fit" in result.recommendation_reason
+    full = replace(result, conditions=result.conditions._replace(slots=1))
+    assert "no more task slots" in full.recommendation_reason
+
+
 def test_virtual_workers_exclude_unsupported_strategies() -> None:
     config = load(CONF, [CLASSES, "simulate.compute_s=0.1", *FREE, "training.virtual_workers=4"])
     result = sparkdl.plan(config)
