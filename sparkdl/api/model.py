@@ -664,7 +664,8 @@ class TrainedModel:
             max_new_tokens: Most tokens of an answer, at first 256. A warning counts the answers that are cut.
             temperature: At first 0, which takes the likeliest token. A positive value divides the logits, and draws
                 among the 50 likeliest tokens.
-            seed: Seed of those draws. A prompt gets the same answer in every call, and its copies get other ones.
+            seed: Seed of those draws. A prompt gets the same answer in every call. Copies of a prompt get different
+                answers only within one batch of rows, which on Spark ends with the partition.
 
         Returns:
             A new model, which keeps the options when it is saved and served.

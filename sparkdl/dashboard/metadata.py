@@ -40,7 +40,11 @@ def _describe_data(info: DataInfo) -> dict[str, Any]:
     counts = info.class_counts or ()
     return {
         "label": info.spec.label_name,
-        **({"task": info.spec.task_name} if info.spec.task_state or info.spec.has_masks else {}),
+        **(
+            {"task": info.spec.task_name}
+            if info.spec.task_state or info.spec.has_masks or info.spec.has_answers
+            else {}
+        ),
         "features": [*names[:MAX_NAMES]],
         "features_in_all": len(names),
         "training_rows": info.train_rows,

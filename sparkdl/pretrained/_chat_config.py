@@ -11,6 +11,8 @@ from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
 from sparkdl.pretrained.source import ModelSource
 
 GENERATION_CONFIG = "generation_config.json"
+# For an export. The classes of single architectures replace parts of tokenizer.json with their own rules.
+PLAIN_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast", "model_input_names": ["input_ids", "attention_mask"]}
 TRIAL_CHAT = ({"role": "user", "content": "Why?"}, {"role": "assistant", "content": "Because."})
 
 
@@ -35,7 +37,7 @@ def read_chat_files(source: ModelSource, config: Mapping[str, Any]) -> tuple[str
     listed = [generation.get("eos_token_id"), config.get("eos_token_id"), own]
     stops = [token for each in listed for token in (each if isinstance(each, list) else [each]) if token is not None]
     configs = {
-        TOKENIZER_CONFIG: options | {"chat_template": template},
+        TOKENIZER_CONFIG: options | PLAIN_TOKENIZER | {"chat_template": template},
         GENERATION_CONFIG: generation | {"eos_token_id": list(dict.fromkeys(stops))},
     }
     build_chat_format(definition, configs).encode_example(TRIAL_CHAT)

@@ -18,6 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import DataError
 from sparkdl.pretrained._extra import import_optional_module
 
+MARK = "\ue000answer\ue000"  # of private-use characters, which no chat contains
 Message = Mapping[str, str]  # with the keys "role" and "content"
 
 
@@ -51,8 +52,7 @@ class ChatFormat:
         end = 0
         for i, message in enumerate(messages):
             if message["role"] == "assistant":
-                prompt = self._render(messages[:i], awaits_answer=True)
-                start = sum(itertools.takewhile(bool, map(operator.eq, text, prompt)))  # their common characters
+                start = max(end, self._find_start(text, messages, i))
                 ids += [token + 1 for token in self._encode(text[end:start])]
                 end = self._find_end(text, start, message["content"].strip())
                 ids += [-token - 1 for token in self._encode(text[start:end])]
@@ -64,6 +64,17 @@ class ChatFormat:
         """Return the text of generated tokens, without special ones."""
         return str(load_tokenizer(self.definition).decode(ids))
 
+    def _find_start(self, text: str, messages: Sequence[Message], index: int) -> int:
+        """Return the position in `text` at which generation would begin the answer at `index`.
+
+        A template may end a prompt with markup that earlier answers lack, and that such an answer may resemble.
+        """
+        prompt = self._render(messages[:index], awaits_answer=True)
+        marked = [*messages[:index], {**messages[index], "content": MARK}, *messages[index + 1 :]]
+        before = self._render(marked, awaits_answer=False).partition(MARK)[0]
+        common = itertools.takewhile(bool, map(operator.eq, text, prompt))
+        return min(sum(common), len(before))
+
     def _find_end(self, text: str, start: int, answer: str) -> int:
         """Return the position in `text` after the token that ends the answer."""
         first = text.find(answer, start)
@@ -72,7 +83,7 @@ class ChatFormat:
         if first < 0 or not ends:
             raise DataError(
                 f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
-                "Choose an instruction-tuned model, or remove the template's own markup from the answer."
+                "Choose an instruction-tuned model, or remove markup such as <think> from the answer."
             )
         return min(ends)
 

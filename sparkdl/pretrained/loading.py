@@ -151,6 +151,8 @@ def _load_language_model(
     source: ModelSource, configs: dict[str, Any], net: TextDecoder, max_length: int | None
 ) -> Encoder:
     max_length = max_length or min(CHAT_LENGTH, net.positions)
+    if max_length > net.positions:
+        raise InvalidValueError(f"max_length must be at most the model's {net.positions} positions; got {max_length}")
     specs = net.declare_params((max_length,))
     nbytes = 4 * sum(math.prod(spec.shape) for spec in specs.values())
     with suppress(OSError):  # the platform does not report free memory

@@ -9,14 +9,14 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.features import Kinds, select_features
-from sparkdl.api.autoconfig.kinds import DEFAULT_TAGGER
+from sparkdl.api.autoconfig.kinds import DEFAULT_LANGUAGE_MODEL, DEFAULT_TAGGER
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.data.io.arrow import get_element_type, is_text
 from sparkdl.data.ml_attributes import MAX_ENTRIES
-from sparkdl.data.spec import SEGMENTATION, TAGGING
+from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING
 from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.tasks import Task
 
@@ -122,7 +122,7 @@ def choose(
     default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(situation))
     if (unlabeled := given.unlabeled_task) is not None:
         features |= unlabeled.suggest_column_kinds(list(features))
-        default = unlabeled.network or DEFAULT
+        default = DEFAULT_LANGUAGE_MODEL if given.task == GENERATION else unlabeled.network or DEFAULT
         reason = f"the task is {unlabeled.name}"
     network = given.network or default
     options: dict[str, Any] = {}

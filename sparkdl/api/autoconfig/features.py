@@ -217,10 +217,7 @@ def _find_texts(columns: Sequence[ColumnProfile], network: str) -> list[str]:
 def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> str:
     """Return the column that a language model reads. Without a label, the column must hold whole chats."""
     found = [column.name for column in columns if holds_messages(column.type)]
-    if label:
-        strings = [column for column in columns if is_text(column.type) and not column.is_row_id]
-        sentences = [column for column in strings if column.kind == "text" or column.longest_text > 2]
-        found = [*found, *(column.name for column in sentences)] or [column.name for column in strings]
+    found += [column.name for column in columns if label and is_text(column.type) and not column.is_row_id]
     if len(found) != 1:
         raise ConfigError(
             "A language model reads one column of chats, or one of prompts with a label; got "

@@ -16,6 +16,7 @@ from sparkdl.tasks import Task
 
 DEFAULT_ENCODER = "facebook/dinov2-small"
 DEFAULT_TAGGER = "sentence-transformers/all-MiniLM-L6-v2"
+DEFAULT_LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SHORT_LIST = 200  # items that a table reads of any list
 MAX_TABLE_LIST = 5000
 LONG_ROW_RATIO = 10  # to the usual length, beyond which a list must not set the cost of all rows

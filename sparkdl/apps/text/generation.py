@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 import pyarrow as pa
@@ -12,9 +12,7 @@ import pyarrow as pa
 from sparkdl import nn
 from sparkdl._typing import Array, Shape
 from sparkdl.data import Chat, DataInfo, DataSpec
-from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.spec import GENERATION as NAME
-from sparkdl.data.tabular.kinds.chat import read_messages, read_prompt
 from sparkdl.errors import ConfigError
 from sparkdl.nn.generation import generate_tokens
 from sparkdl.nn.layer import Params
@@ -44,8 +42,8 @@ class Generation(Task):
     baseline_name = "untuned model"
     excluded_operations = ("ensembles", "distillation")
     memory_advice = (
-        "Raise spark.executor.memoryOverhead, lower training.microbatch_size or the workers per host, or choose a "
-        "smaller model."
+        "Raise spark.executor.memoryOverhead, and spark.executor.pyspark.memory if it is set. Otherwise lower "
+        "training.microbatch_size or the workers per host, or choose a smaller model."
     )
 
     def accepts_loss(self, loss: nn.Loss) -> bool:
@@ -75,6 +73,9 @@ class Generation(Task):
     def find_prediction_terms(self, loss: nn.Loss) -> None:
         raise ConfigError("explain needs numbers as predictions; a language model gives text. Call predict_labels.")
 
+    def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
+        return spec, (*spec.features, *spec.label_columns)
+
     def draw_examples(self, rng: np.random.Generator, model: nn.Model, data: DataInfo) -> tuple[Array, Array]:
         answer, length = (min(round(count), model.in_shape[0]) for count in get_mean_tokens(data))
         x = np.zeros((data.train_rows, *model.in_shape))
@@ -90,18 +91,14 @@ class Generation(Task):
     def compare_answers(self, net: Network, data: DataInfo, rows: pa.RecordBatch, x: Array) -> list[dict[str, str]]:
         """Return a few prompts with their expected answer, and the answers without and with the adapters."""
         kind = get_chat_kind(data.spec)
-        chats = get_decoded_column(rows, data.spec.features[0]).to_pylist()
-        replies = get_decoded_column(rows, data.spec.label_name).to_pylist() if data.spec.label else chats
         # An example's prompt ends where its last answer begins.
         starts = ((x[:, :-1] > 0) & (x[:, 1:] < 0)) * np.arange(1, x.shape[1])
         prompts = abs(x) * (np.arange(x.shape[1]) < starts.max(axis=1, keepdims=True))
         shown = np.unique(prompts, axis=0, return_index=True)[1]
         shown = np.sort(shown[prompts[shown, 0] > 0])[:SHOWN_ANSWERS]
         decoder, p = find_decoder(net)
-        columns = {
-            "Prompt": [read_prompt(chats[i])[-1]["content"] for i in shown],
-            "Expected": [_get_last_text(replies[i]) for i in shown],
-        }
+        exchanges = kind.list_last_exchanges(rows.take(shown), data.spec.features[0], data.spec.label_columns)
+        columns = {"Prompt": [each[0] for each in exchanges], "Expected": [each[1] for each in exchanges]}
         answers = AnswerDecoder((), kind=kind)
         versions = {"Before": replace(decoder, lora_rank=0)} if decoder.lora_rank else {}
         for title, version in (versions | {"After": decoder}).items():
@@ -130,8 +127,8 @@ class AnswerDecoder(Decoder):
         answers = generate_tokens(decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed)
         if cut := sum(tokens[-1] not in stops for tokens in answers):
             log.warning(
-                "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, call "
-                "model.with_generation(max_new_tokens=...)",
+                "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, raise "
+                "model.max_new_tokens in the fit, or call model.with_generation",
                 *(cut, len(answers), kind.max_new_tokens),
             )
         z = np.full((len(x), max(map(len, answers), default=1)), np.nan)
@@ -181,10 +178,6 @@ def find_decoder(net: Network) -> tuple[nn.TextDecoder, Params]:
     for name in prefix.split("/")[:-1]:
         p = p[name]
     return cast(nn.TextDecoder, decoder), p
-
-
-def _get_last_text(value: Any) -> str:
-    return read_messages(value if isinstance(value, list) else str(value), "assistant")[-1]["content"]
 
 
 GENERATION = Generation()

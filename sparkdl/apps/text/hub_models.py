@@ -43,7 +43,7 @@ def from_pretrained(
     name: str | os.PathLike[str],
     features: str | Sequence[str],
     *,
-    label: str = "label",
+    label: str | None = None,
     revision: str = "",
     max_length: int = 0,
 ) -> TrainedModel:
@@ -55,7 +55,8 @@ def from_pretrained(
     Args:
         name: A name on the Hugging Face Hub, or a folder, locally or on a store.
         features: The column of texts, lists of words, chats or image files, or two columns of texts for a pair.
-        label: The column that `evaluate` and further training read the labels from.
+        label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
+            language model it defaults to none, so that the chats hold their own answers.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         max_length: Token count at which a text is truncated, or of a tagger's windows. 0 means the model's limit.
 
@@ -82,7 +83,7 @@ def from_pretrained(
             f"{' and '.join(config.get('architectures') or ['model without a head'])}. Train a head with "
             f"sparkdl.fit(df, {name!r}, label=...), or compute embeddings with sparkdl.pretrained.load."
         )
-    spec = DataSpec(features, label, missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
+    spec = DataSpec(features, label or "label", missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
     options = {"tune": "full", "revision": revision, "max_length": max_length}
     spec = load_encoders(declare_model_columns(spec, name, options), is_finished=True)
     encoder = select_pretrained(spec.columns)[spec.features[0]].get_encoder()

@@ -104,16 +104,16 @@ def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
     with loop.backend.share((Network(model.model, model.params), info, metrics)) as shared:
         sums = loop.backend.tree_aggregate(loop.shards, partial(_score_shard, shared, split, stride), operator.add, 1)
     tuned, untuned = map(metrics.results, sums)
-    sampled = math.ceil(rows / stride)
-    beats = beats_baseline(tuned, untuned, "loss", sampled) if tuned else None
+    _, tokens, sampled = sums[0, :3]
+    beats = beats_baseline(tuned, untuned, "loss", math.ceil(tokens)) if tuned else None
     warnings = []
     if beats is False:
         warnings.append(
-            f"the model is no better than the untuned model: its loss is {tuned['loss']:.4g} against "
+            f"the model is not clearly better than the untuned model: its loss is {tuned['loss']:.4g} against "
             f"{untuned['loss']:.4g}. Add rows, or change training.epochs or optimizer.lr"
         )
     name = GENERATION.baseline_name
-    return Verdict(split, rows, sampled, tuned, untuned, beats, (), tuple(warnings), baseline_name=name)
+    return Verdict(split, rows, int(sampled), tuned, untuned, beats, (), tuple(warnings), baseline_name=name)
 
 
 def _score_shard(
@@ -125,6 +125,7 @@ def _score_shard(
     offset = sum(getattr(info, f"{split}_counts")[: handle.part])
     with closing(Shard.open(getattr(handle, split))) as shard:
         index = np.arange(-offset % stride, shard.rows, stride)
+        index = index[shard.gather(index).y[:, 0] > 0] if len(index) else index  # without the rows that are too long
         if not len(index):
             return sums
         rows = shard.gather(index)

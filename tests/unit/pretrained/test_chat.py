@@ -1,11 +1,14 @@
 """Chats become the tokens that transformers gives, with their answers marked."""
 
+import json
 from dataclasses import replace
 
 import pytest
 
 from sparkdl.errors import DataError
+from sparkdl.pretrained._chat_config import build_chat_format, read_chat_files
 from sparkdl.pretrained.chat import ChatFormat
+from sparkdl.pretrained.source import ModelSource
 
 transformers = pytest.importorskip("transformers")
 
@@ -36,6 +39,34 @@ def test_only_the_answers_and_their_ends_are_marked(tokenizer, chats, answer):
     assert tokenizer.decode(-example[example < 0] - 1) == f"{answer}<|im_end|>Because.<|im_end|>"
     prompt = tokenizer.apply_chat_template(messages[:3], add_generation_prompt=True, return_dict=False)
     assert chats.encode_prompt(messages[:3]) == prompt
+
+
+@pytest.mark.parametrize("answer", ["<b>ok</b>", "<th", "ok"])
+def test_markup_that_only_the_last_answer_gets_moves_no_mark(tokenizer, chats, answer):
+    """Like that of Qwen3, the template puts an empty thought before the last answer."""
+    template = (
+        "{% for m in messages %}<|im_start|>{{ m.role }}:{{ '<think></think>' if loop.last and m.role != 'user' }}"
+        "{{ m.content }}<|im_end|>{% endfor %}{{ '<|im_start|>assistant:<think></think>' if add_generation_prompt }}"
+    )
+    messages = make_chat("a", answer, "again", answer)
+    example = replace(chats, template=template).encode_example(messages)
+    expected = tokenizer.apply_chat_template(messages, chat_template=template, tokenize=False)
+    assert tokenizer.decode(abs(example) - 1) == expected
+    assert tokenizer.decode(-example[example < 0] - 1) == f"{answer}<|im_end|>" * 2
+
+
+def test_an_export_reads_the_tokens_of_the_fit(tmp_path):
+    """The class that the model's files name would ignore a step of their tokenizer.json."""
+    definition, configs = read_chat_files(ModelSource("HuggingFaceTB/SmolLM2-135M-Instruct", None), {})
+    (tmp_path / "tokenizer.json").write_text(definition)
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(configs["tokenizer_config.json"]))
+    transformers.LlamaConfig().save_pretrained(tmp_path)
+    messages = make_chat("x\n\n1. or  ½")
+    batch = transformers.AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(
+        messages, add_generation_prompt=True
+    )
+    assert batch["input_ids"] == build_chat_format(definition, configs).encode_prompt(messages)
+    assert list(batch) == ["input_ids", "attention_mask"]
 
 
 def test_a_template_cannot_reach_python_objects(chats):

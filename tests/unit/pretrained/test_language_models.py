@@ -140,6 +140,22 @@ def test_answers_from_a_csv_file_stay_as_they_are_written(untuned, tmp_path):
     assert sparkdl.load(tmp_path / "model").verdict.baseline["loss"] == pytest.approx(expected)
 
 
+def test_an_untuned_model_evaluates_and_reports_chats_that_end_with_a_question():
+    untuned = sparkdl.from_pretrained(LLAMA, "messages").with_generation(max_new_tokens=2)
+    rows = pa.table({"messages": [chat("a", "b", "c", "d", "unanswered")]})
+    assert untuned.evaluate(rows, 1) == untuned.evaluate(pa.table({"messages": [chat(*"abcd")]}), 1)
+    (record,) = untuned.report(rows).fits
+    assert [(each["Prompt"], each["Expected"]) for each in record["answers"]] == [("c", "d")]
+
+
+def test_init_names_a_language_model_for_the_task(tmp_path):
+    UNEVEN.to_pandas().to_csv(tmp_path / "rows.csv", index=False)
+    options = "--label", "y", "--task", "generation", "--output", tmp_path / "job.toml"
+    require_success("init", "--data", tmp_path / "rows.csv", *options)
+    config = sparkdl.config.load(tmp_path / "job.toml")
+    assert (config.model.name, config.data.spec.features) == ("HuggingFaceTB/SmolLM2-135M-Instruct", ("prompt",))
+
+
 def test_a_prediction_replaces_the_final_answer_of_a_chat(untuned):
     chats = [chat("my 3?"), chat("my 3?", "ignored " * 50), chat("hi", "ho", "my 3?")]
     first, second, longer = untuned.predict_labels(chats)
@@ -152,6 +168,7 @@ def test_rows_that_are_too_long_are_counted_and_never_cut(untuned, caplog):
     assert "In 2 of 14 rows, the chat has over 96 tokens, and is left out" in caplog.text
     assert untuned.predict_labels(["a" * 96, None]).tolist() == [None, None]
     assert "In 1 of 2 rows, the chat has over 96 tokens, and gets no answer" in caplog.text
+    assert fit_briefly(rows, label="y").verdict.sample_rows == 12
     with pytest.raises(DataError, match="at most 9 tokens; all 12 have more"):
         fit_briefly(UNEVEN, net={"name": LLAMA, "max_length": 9}, label="y")
 
@@ -248,7 +265,10 @@ def test_a_quantized_model_keeps_its_rotation_when_it_is_saved(untuned, tmp_path
     [
         ({"prompt": ["a b c", "d e f"], "y": ["a", None]}, "the answer is missing"),
         ({"prompt": ["a b c", None], "y": ["a", "b"]}, "the prompt is missing"),
-        ({"prompt": [[{"from": "human", "value": "hi"}]], "y": ["a"]}, '"role" and "content"'),
+        ({"prompt": [[{"from": "human", "value": "hi"}]], "y": ["a"]}, '"role" among'),
+        ({"prompt": [[*chat("a", "b", "c"), {"role": "Assistant", "content": "d"}]]}, '"role" among'),
+        ({"prompt": [[*chat("a"), {"role": "assistant", "content": "d", "weight": 0}]]}, "its own weight"),
+        ({"instruction": ["Translate this to French"] * 2, "input": ["a", "b"], "y": ["c", "d"]}, "one column"),
         ({"prompt": ["a b c"], "y": [[1, 2]]}, "the answers as strings"),
         ({"prompt": [chat("hi")]}, "Add an answer"),
         ({"prompt": ["a b c"], "other": ["d e f"], "y": ["a"]}, "one column"),
@@ -290,6 +310,8 @@ def test_other_uses_name_the_right_one(untuned):
         (lambda: fit_briefly(UNEVEN, net="tabular", label="y", task="generation"), "needs a language model"),
         (lambda: fit_briefly(UNEVEN, net=str(GOLDEN / "bert"), label="y", task="generation"), "language model"),
         (lambda: fit_briefly(UNEVEN, label="y", task="classification"), "language model"),
+        (lambda: fit_briefly(UNEVEN, net={"name": LLAMA, "max_length": 500}, label="y"), "max_length must be at most"),
+        (lambda: untuned.importance(UNEVEN), "one feature"),
         (untuned.get_encoder, "save_pretrained"),
         (lambda: untuned.embed(["a"]), "no embeddings"),
         (lambda: untuned.explain(["a"]), "predict_labels"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -23,6 +23,7 @@ from sparkdl.fields import COUNT, NATURAL
 if TYPE_CHECKING:
     from sparkdl.pretrained.chat import Message
 
+ROLES = ("system", "developer", "user", "assistant", "tool")
 NO_TOKENS = np.empty(0, np.int32)
 GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed")
 
@@ -96,10 +97,25 @@ class Chat(PretrainedKind):
         return Payloads(payloads, payloads)
 
     def count_tokens(self, name: str, rows: pa.RecordBatch, labels: pa.RecordBatch) -> Array:
-        """Return each example's answer tokens and all its tokens (N, 2). Both are 0 if the row cannot be learned."""
+        """Return each example's answer tokens and all its tokens (N, 2). Both are 0 if the row cannot be learned.
+
+        :meta private:
+        """
         unreported = InvalidRowCollector(len(rows))
         examples = self._iter_tokens(name, decode_arrow_encodings(rows.column(name)), _read_answers(labels), unreported)
         return np.array([(np.count_nonzero(ids < 0), len(ids)) for ids in examples], np.float64).reshape(-1, 2)
+
+    def list_last_exchanges(self, rows: pa.RecordBatch, name: str, labels: Sequence[str]) -> list[tuple[str, str]]:
+        """Return the message before the last answer of each valid example, and that answer.
+
+        :meta private:
+        """
+        exchanges = []
+        values = decode_arrow_encodings(rows.column(name)).to_pylist()
+        for messages in map(_join_chat, values, _read_answers(rows.select(labels))):
+            last = max(i for i, message in enumerate(messages) if message["role"] == "assistant")
+            exchanges.append((messages[last - 1]["content"], messages[last]["content"]))
+        return exchanges
 
     def _iter_tokens(
         self, name: str, values: pa.Array, answers: list[list[Any]] | None, problems: InvalidRowCollector
@@ -111,15 +127,15 @@ class Chat(PretrainedKind):
             ids = NO_TOKENS
             try:
                 if answers is not None:
-                    replies = [message for each in answers[row] for message in read_messages(each, "assistant")]
-                    ids = encoder.chat_format.encode_example(read_messages(value, "user") + replies)
+                    ids = encoder.chat_format.encode_example(_join_chat(value, answers[row]))
                 elif value is not None:
-                    ids = np.array(encoder.chat_format.encode_prompt(read_prompt(value)), np.int32) + 1
+                    ids = np.array(encoder.chat_format.encode_prompt(_read_prompt(value)), np.int32) + 1
             except DataError as e:
                 problems.add(name, NOT_A_CHAT, np.array([row]), str(e).rstrip("."))
             if len(ids) > limit:
                 result = "gets no answer" if answers is None else "is left out of the loss"
-                problems.truncated[f"the chat has over {limit:,} tokens, and {result}. Raise model.max_length."] += 1
+                fix = "Raise max_length, under [model] in the fit or in from_pretrained"
+                problems.truncated[f"the chat has over {limit:,} tokens, and {result}. {fix}."] += 1
             yield ids if len(ids) <= limit else NO_TOKENS
 
 
@@ -129,7 +145,7 @@ def holds_messages(arrow_type: pa.DataType) -> bool:
     return is_list(arrow_type) and any(applies(arrow_type.value_type) for applies in is_element)
 
 
-def read_messages(value: Any, role: str) -> list[Message]:
+def _read_messages(value: Any, role: str) -> list[Message]:
     """Return a list of messages as dicts, or a text as one message of `role`. Raise DataError for other values."""
     if isinstance(value, str):
         return [{"role": role, "content": value}]
@@ -137,15 +153,22 @@ def read_messages(value: Any, role: str) -> list[Message]:
         raise DataError(f"the {'prompt' if role == 'user' else 'answer'} is missing")
     messages = [dict(each or {}) for each in value]
     for message in messages:
-        if not all(isinstance(message.get(key), str) for key in ("role", "content")) or message.get("tool_calls"):
-            raise DataError(f'a message needs the strings "role" and "content", and no tool calls; got {message}')
+        if message.get("role") not in ROLES or not isinstance(message.get("content"), str):
+            raise DataError(f'a message needs a "role" among {", ".join(ROLES)}, and a string "content"; got {message}')
+        if message.get("tool_calls") or message.get("weight") not in (None, 1):
+            raise DataError(f"a message cannot have tool calls or its own weight; got {message}")
     return [{key: each[key] for key in each if each[key] is not None} for each in messages]
 
 
-def read_prompt(value: Any) -> list[Mapping[str, str]]:
+def _read_prompt(value: Any) -> list[Message]:
     """Return the messages that a prediction answers, which exclude a final answer."""
-    messages = read_messages(value, "user")
-    return read_messages(messages[:-1], "user") if messages[-1]["role"] == "assistant" else messages
+    messages = _read_messages(value, "user")
+    return _read_messages(messages[:-1], "user") if messages[-1]["role"] == "assistant" else messages
+
+
+def _join_chat(value: Any, answers: list[Any]) -> list[Message]:
+    replies = [message for each in answers for message in _read_messages(each, "assistant")]
+    return _read_messages(value, "user") + replies
 
 
 def _read_answers(labels: pa.RecordBatch) -> list[list[Any]]:
