@@ -46,6 +46,7 @@ LR = RATES.lora * 384 / 576  # the default for this width
 SIDES = ("peft", "float32", "int8")
 RIVAL_PASS = 8  # rows, which is faster than 16
 SLOTS = 256
+PREFIX = 26  # tokens of the system prompt, which a pass computes once
 
 
 class FirstSteps(Callback):
@@ -253,21 +254,24 @@ def simulate_scaling(sides: list[str]) -> None:
     _, tokenizer = load_rival()
     lengths = tokenize(read(4096), tokenizer)["attention_mask"].sum(1).numpy()
     cluster = Cluster(SLOTS, describe_link(BIT_S), CORES_PER_HOST, WITHIN_HOST)
-    measured = {}
-    for rows in (16, 8, 4):
-        timer = FirstSteps(1 + 64 // rows)
-        model = fit(read(64 + rows), timer, batch_size=rows)
-        measured[rows] = np.diff(timer.cpu)
+    passes = {}
+    for rows in (8, 4):
+        timer = FirstSteps(17)
+        model = fit(read(17 * rows), timer, batch_size=rows)
+        passes[rows] = np.diff(timer.cpu)
     nbytes = 4 * sum(s.stop - s.start for s in model.model.layout.segments if "lora" in s.name)
-    row_s = measured[16].mean() / 16
-    for rows, seconds in measured.items():
+    row_s = passes[8].mean() / 8  # a worker takes any larger batch in passes of 8 rows
+    for rows, count in ((4, 1), (8, 1), (8, 2), (8, 4)):
+        seconds = passes[rows]
         # The few timed steps could understate the spread, so that of the rows' own tokens is its lower bound.
-        spread = max(seconds.std(ddof=1) / seconds.mean(), lengths.std() / (lengths.mean() - 26) / np.sqrt(rows))
-        compute = ComputeTimeModel(float(seconds.mean()), "lognormal", float(spread))
+        spread = max(seconds.std(ddof=1) / seconds.mean(), lengths.std() / (lengths.mean() - PREFIX) / np.sqrt(rows))
+        compute = ComputeTimeModel(count * float(seconds.mean()), "lognormal", float(spread / np.sqrt(count)))
         inputs = SimulationInputs(cluster, compute, nbytes, 40, np.random.default_rng(0))
         step_s = simulate_synchronous_training(inputs, [AllreduceSimulator("ring", cluster, nbytes)], 1).seconds / 40
-        speedup = SLOTS * rows * row_s / step_s
-        print(f"batch {SLOTS * rows}: {step_s:.2f} s per step with {nbytes / 1e6:.1f} MB, speedup {speedup:.0f}")
+        batch = SLOTS * rows * count
+        print(
+            f"batch {batch}: {step_s:.2f} s per step with {nbytes / 1e6:.1f} MB, speedup {batch * row_s / step_s:.0f}"
+        )
 
 
 PARTS = {

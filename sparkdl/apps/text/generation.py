@@ -102,7 +102,8 @@ class Generation(Task):
         answers = AnswerDecoder((), kind=kind)
         versions = {"Before": replace(decoder, lora_rank=0)} if decoder.lora_rank else {}
         for title, version in (versions | {"After": decoder}).items():
-            columns[title] = answers.convert_tokens(answers.answer_prompts(version, p, prompts[shown])).tolist()
+            z, _ = answers.answer_prompts(version, p, prompts[shown])
+            columns[title] = answers.convert_tokens(z).tolist()
         return [{title: texts[i][:MAX_SHOWN_CHARS] for title, texts in columns.items()} for i in range(len(shown))]
 
 
@@ -116,26 +117,27 @@ class AnswerDecoder(Decoder):
 
     def generate(self, net: Network, x: Array) -> Array:
         with net.model.use_arithmetic():
-            return self.answer_prompts(*find_decoder(net), x)
+            z, cut = self.answer_prompts(*find_decoder(net), x)
+        if cut:
+            log.warning(
+                "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, raise "
+                "model.max_new_tokens in the fit, or call model.with_generation",
+                *(cut, len(z), self.kind.max_new_tokens),
+            )
+        return z
 
-    def answer_prompts(self, decoder: nn.TextDecoder, p: Params, x: Array) -> Array:
-        """Return the raw outputs (N, T) for the padded prompts x (N, L)."""
+    def answer_prompts(self, decoder: nn.TextDecoder, p: Params, x: Array) -> tuple[Array, int]:
+        """Return the raw outputs (N, T) for the padded prompts x (N, L), and the number of answers without an end."""
         kind = self.kind
         rows = np.flatnonzero(x[:, 0])
         prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
         stops = kind.get_encoder().chat_format.stops
         answers = generate_tokens(decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed)
-        if cut := sum(tokens[-1] not in stops for tokens in answers):
-            log.warning(
-                "%d of %d answers are cut at %d tokens or at the model's last position. For longer ones, raise "
-                "model.max_new_tokens in the fit, or call model.with_generation",
-                *(cut, len(answers), kind.max_new_tokens),
-            )
         z = np.full((len(x), max(map(len, answers), default=1)), np.nan)
         for row, tokens in zip(rows, answers, strict=True):
             z[row] = 0
             z[row, : len(tokens)] = [0 if token in stops else token + 1 for token in tokens]
-        return z
+        return z, sum(tokens[-1] not in stops for tokens in answers)
 
     def convert_tokens(self, z: Array) -> Array:
         """Return the texts (N,) of raw outputs, with None for the rows without a prompt."""

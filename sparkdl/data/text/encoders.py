@@ -54,6 +54,7 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     """
     from sparkdl.pretrained.loading import read_architecture
 
+    spec = choose_model_task(spec, name, options)
     stored = spec.columns.get(spec.features[0])
     given: dict[str, Any] = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
     if isinstance(stored, PretrainedKind) and stored.head and stored.encoder == name:
@@ -70,8 +71,8 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
         given.setdefault("tune", "lora" if architecture.takes_lora else "full")
     if spec.has_answers != (kind is Chat):
         raise ConfigError(
-            f'The task "generation" and a language model need each other; got {name!r} and the task '
-            f"{spec.task_name or 'that the label implies'!r}. Omit the task, or choose another model."
+            f'A language model has the task "generation", which no other model has; got {name!r} with the task '
+            f"{spec.task_name or spec.task!r}. Omit the task, or choose another model."
         )
     inputs = MODEL_INPUTS[kind.modality]
     unsuited = given.keys() - {field.name for field in fields(kind)}

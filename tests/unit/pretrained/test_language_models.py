@@ -148,6 +148,19 @@ def test_an_untuned_model_evaluates_and_reports_chats_that_end_with_a_question()
     assert [(each["Prompt"], each["Expected"]) for each in record["answers"]] == [("c", "d")]
 
 
+@pytest.mark.long
+def test_a_configuration_and_a_search_need_no_task(tmp_path):
+    UNEVEN.to_pandas().to_parquet(tmp_path / "rows.parquet")
+    data = 'train = "rows.parquet"\ntest = "rows.parquet"\nfeatures = ["prompt"]\nlabel = "y"'
+    (tmp_path / "job.toml").write_text(f'[data]\n{data}\n[model]\nname = "{LLAMA}"\n[output]\nmodel = "model"\n')
+    require_success("train", tmp_path / "job.toml", "--set", "training.backend=threads")
+    require_success("plan", tmp_path / "job.toml", "--workers", "2")
+    assert "test.perplexity" in json.loads((tmp_path / "model/metrics.json").read_text())
+    spec = sparkdl.DataSpec(["prompt"], "y", valid_fraction=0.3)
+    found = sparkdl.tuning.search(ROWS[:40], LLAMA, spec, {"optimizer.lr": [1e-9, 0.01]}, sampler="grid", slots=1)
+    assert found.settings["optimizer"]["lr"] == 0.01
+
+
 def test_init_names_a_language_model_for_the_task(tmp_path):
     UNEVEN.to_pandas().to_csv(tmp_path / "rows.csv", index=False)
     options = "--label", "y", "--task", "generation", "--output", tmp_path / "job.toml"
