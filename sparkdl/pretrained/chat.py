@@ -73,7 +73,7 @@ class ChatFormat:
         marked = [*messages[:index], {**messages[index], "content": MARK}, *messages[index + 1 :]]
         before = self._render(marked, awaits_answer=False).partition(MARK)[0]
         common = itertools.takewhile(bool, map(operator.eq, text, prompt))
-        return min(sum(common), len(before))
+        return min(len(list(common)), len(before))
 
     def _find_end(self, text: str, start: int, answer: str) -> int:
         """Return the position in `text` after the token that ends the answer."""
