@@ -274,7 +274,8 @@ class _ShardFormatConverter:
 
     def _read_features(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
         if self.features.kind == "table":
-            return self._read_table(expand_vectors(batch, self.spec, problems), problems)
+            labels = batch.select(self.spec.label_columns)
+            return self._read_table(expand_vectors(batch, self.spec, problems), labels, problems)
         if self.features.kind != "image":
             x, self.features = read_columns_as_matrix(self.features, batch, problems)
             return x
@@ -290,12 +291,11 @@ class _ShardFormatConverter:
             self._stored["x_hash"] = hashes
         return x
 
-    def _read_table(self, table: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
+    def _read_table(self, table: pa.RecordBatch, labels: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
         columns = self.features.table
         records, self._categories = columns_to_structured_array(columns, table, self.spec.missing, problems)
         raw = f"V{records.itemsize}"
         by_column = {}
-        labels = table.select(self.spec.label_columns)
         for i, values in serialize_columns(columns, table, self.spec.missing, problems, records, labels).items():
             kind = cast(VariableLengthKind, columns[i].kind)
             form = self.features.payloads
