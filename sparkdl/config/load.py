@@ -26,6 +26,7 @@ from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
+from sparkdl.data.spec import REPLACEABLE_TASKS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
@@ -161,13 +162,13 @@ def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
-    config = SCHEMA.build_dataclass(Config, add_implied_keys(_add_network_task(table), where), where)
-    check_history_config(config)
-    spec = config.data.spec
-    if spec.task_name not in (None, *TASKS):
+    name = data.get("task") if isinstance(data := table.get("data"), Mapping) else None
+    if isinstance(name, str) and (name not in TASKS or name in REPLACEABLE_TASKS):
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
-    task = choose_task(spec, config.loss if "loss" in table else None)
+    config = SCHEMA.build_dataclass(Config, add_implied_keys(_add_network_task(table), where), where)
+    check_history_config(config)
+    task = choose_task(config.data.spec, config.loss if "loss" in table else None)
     if "loss" not in table and task.network is None and "task" in table["data"]:
         config = replace(config, loss=task.default_loss)
     keys = (

@@ -31,6 +31,9 @@ TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
 TAGGING = "tagging"  # the task whose labels are lists, with one class per step
 GENERATION = "generation"  # the task whose labels are the answers of a language model
+# The built-in tasks that are younger than `register_task`, and those whose names a program has taken for its own tasks.
+REPLACEABLE_TASKS = (SEGMENTATION, TAGGING, GENERATION)
+REPLACED_TASKS: set[str] = set()
 SCALING = ("scale", "standardize", "mean", "std")
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
@@ -255,6 +258,10 @@ class DataSpec:
     )
     # The value of `valid_time` after which rows validate. It is not saved.
     _cutoff: float | None = field(default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
+    # The name of a built-in task that stands for the user's task. It tells the executors, which register no task.
+    _replaced_task: str | None = field(
+        default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
     _stored: _StoredOptions | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
@@ -340,12 +347,19 @@ class DataSpec:
         if self.task_name is None:
             inferred = "regression" if self.target == "values" else "classification"
             object.__setattr__(self, "task", _InferredTaskName(inferred))
+        if self.task_name in REPLACED_TASKS:
+            object.__setattr__(self, "_replaced_task", self.task_name)
 
     @property
     def task_name(self) -> str | None:
         """The name in `task`, or None for the two names that only set `target` and that a loss overrules."""
         name = self.task if isinstance(self.task, str | None) else self.task.name
         return None if name in TARGETS else name
+
+    @property
+    def replaces_task(self) -> bool:
+        """Whether `task` is the user's own, although a built-in task has the same name."""
+        return self._replaced_task is not None and self._replaced_task == self.task_name
 
     @property
     def declares_classification(self) -> bool:
@@ -388,22 +402,22 @@ class DataSpec:
     @property
     def has_masks(self) -> bool:
         """Whether the label has one class per pixel."""
-        return self.task_name == SEGMENTATION
+        return self.task_name == SEGMENTATION and not self.replaces_task
 
     @property
     def has_steps(self) -> bool:
         """Whether the label is a list with one class per word or time step."""
-        return self.task_name == TAGGING
+        return self.task_name == TAGGING and not self.replaces_task
 
     @property
     def has_answers(self) -> bool:
         """Whether the label is the answer of a language model."""
-        return self.task_name == GENERATION
+        return self.task_name == GENERATION and not self.replaces_task
 
     @property
     def label_position(self) -> str:
         """What has a class if a row has many: "pixel" or "step". Empty for other labels."""
-        return {SEGMENTATION: "pixel", TAGGING: "step"}.get(self.task_name or "", "")
+        return "pixel" if self.has_masks else "step" if self.has_steps else ""
 
     @property
     def crop_area(self) -> float | None:
@@ -652,7 +666,8 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     unset += {"statistics_budget_mb"}.intersection(omitted)
     for name in unset:
         del table[name]  # which keeps the model readable by releases without these keys
-    return {"spec": table, "omitted": omitted, "reading": spec.reading._asdict()}
+    replaced = {"replaces_task": True} if spec.replaces_task else {}
+    return {"spec": table, "omitted": omitted, "reading": spec.reading._asdict(), **replaced}
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
@@ -666,6 +681,9 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
     if "reading" in data:
         table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
+    is_before_tagging = "preserves_images" not in data.get("reading", ())  # both came with 0.7.0
+    if data.get("replaces_task") or (is_before_tagging and table.get("task") in (TAGGING, GENERATION)):
+        table["_replaced_task"] = table["task"]
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
 
 

@@ -15,7 +15,7 @@ from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
 from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.opening import open_folder, open_rows, select_split
-from sparkdl.api.autoconfig.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
+from sparkdl.api.autoconfig.selection import OWN_NETWORK, OWN_TASK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
 from sparkdl.api.frames import is_instance, is_rdd
 from sparkdl.api.model import TrainedModel
@@ -31,7 +31,7 @@ from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
-from sparkdl.data.spec import GENERATION, TARGETS
+from sparkdl.data.spec import GENERATION, REPLACED_TASKS, TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.defaults.columns import may_read_contents
@@ -242,7 +242,7 @@ def _infer_call(
     roles = {key: value for key, value in arguments.items() if key in ROLES}
     draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
-    task = arguments.get("task")
+    task = OWN_TASK if draft.replaces_task else arguments.get("task")
     if task is None and (loss is not None or _is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
     features = draft.features if "features" in arguments else ()
@@ -287,7 +287,7 @@ def _imply_options(data: Any, network: str | None, loss: Any, implied: Mapping[s
         options["task"] = "segmentation"
     elif names_pretrained_model(network) and choose_model_task(DataSpec((FEATURES,)), str(network), {}).has_answers:
         options["task"] = GENERATION
-    if is_rdd(data) and options.get("task") not in UNLABELED_TASKS:
+    if is_rdd(data) and options.get("task") not in {*UNLABELED_TASKS} - REPLACED_TASKS:
         options["label"] = LABEL
     return options
 

@@ -1,0 +1,84 @@
+"""A program's own task keeps its name when a later release adds a built-in task of that name."""
+
+import sys
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.config import from_dict
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import REPLACEABLE_TASKS, REPLACED_TASKS
+from sparkdl.errors import ConfigError
+from sparkdl.tasks import register_task
+from sparkdl.tasks.registry import BUILT_IN, TASKS, get_task
+from tests.support.rating_task import Rating
+
+RESERVED_SINCE_REGISTRATION = {
+    *("classification", "multilabel", "quantile", "regression", "forecasting"),
+    *("recommendation", "anomaly", "autoencoder", "reconstruction", "text_pairs"),
+}
+
+
+@pytest.fixture
+def forget_tasks():
+    before = dict(TASKS.data)
+
+    def forget():
+        TASKS.data.update(before)
+        REPLACED_TASKS.clear()
+
+    yield forget
+    forget()
+
+
+def fit(task):
+    x = np.random.default_rng(0).normal(size=80)
+    rows = pa.table({"x": x, "note": ["a", "b"] * 40, "y": np.rint(3 + x).clip(1, 5)})
+    return sparkdl.fit(rows, "mlp", label="y", task=task, training={"epochs": 1}, workers=1), rows
+
+
+def test_every_later_built_in_task_can_be_replaced():
+    assert set(REPLACEABLE_TASKS) == BUILT_IN - RESERVED_SINCE_REGISTRATION
+
+
+@pytest.mark.parametrize("name", REPLACEABLE_TASKS)
+def test_a_task_with_a_later_built_in_name_trains_as_under_any_other_name(name, forget_tasks, tmp_path, caplog):
+    own = register_task(type("Own", (Rating,), {"name": name}))
+    assert f"Own replaces the built-in task {name!r}" in caplog.text
+    model, rows = fit(name)
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    assert isinstance(get_task(loaded.data), own)
+    np.testing.assert_array_equal(loaded.predict(rows), fit("rating")[0].predict(rows))
+
+    stored = loaded.data.to_json()
+    forget_tasks()  # as on an executor
+    spec = DataInfo.from_json(stored).spec
+    assert (spec.has_masks, spec.has_steps, spec.has_answers) == (False, False, False)
+    with pytest.raises(ConfigError, match="first import the module that registers it"):
+        get_task(DataInfo.from_json(stored))
+
+
+@pytest.mark.parametrize("name", ["tagging", "generation"])
+def test_an_earlier_release_stored_only_custom_tasks_under_these_names(name):
+    stored = fit("rating")[0].data.to_json()
+    stored["spec"]["task"] = name
+    del stored["reading"]["preserves_images"]
+    with pytest.raises(ConfigError, match="first import the module that registers it"):
+        get_task(DataInfo.from_json(stored))
+
+
+def test_a_configuration_imports_the_module_that_replaces_a_task(forget_tasks, tmp_path, monkeypatch):
+    (tmp_path / "own_tagging.py").write_text(
+        "from sparkdl.tasks import register_task\n"
+        "from tests.support.rating_task import Rating\n"
+        "register_task(type('Own', (Rating,), {'name': 'tagging'}))\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    data = {"train": "rows.csv", "features": ["x"], "label": "y", "task": "tagging"}
+    config = from_dict({"data": data}, allow_code=["own_tagging"])
+    del sys.modules["own_tagging"]
+    assert config.loss == Rating.default_loss
+    assert not config.data.spec.has_steps
