@@ -347,7 +347,8 @@ class DataSpec:
         if self.task_name is None:
             inferred = "regression" if self.target == "values" else "classification"
             object.__setattr__(self, "task", _InferredTaskName(inferred))
-        if self.task_name in REPLACED_TASKS:
+        is_foreign = not isinstance(task, str | None) and not type(task).__module__.startswith("sparkdl.")
+        if self.task_name in REPLACED_TASKS or (is_foreign and self.task_name in REPLACEABLE_TASKS):
             object.__setattr__(self, "_replaced_task", self.task_name)
 
     @property
@@ -359,7 +360,7 @@ class DataSpec:
     @property
     def replaces_task(self) -> bool:
         """Whether `task` is the user's own, although a built-in task has the same name."""
-        return self._replaced_task is not None and self._replaced_task == self.task_name
+        return self.task_name is not None and self.task_name in (self._replaced_task, *REPLACED_TASKS)
 
     @property
     def declares_classification(self) -> bool:
@@ -681,10 +682,20 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
     if "reading" in data:
         table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
-    is_before_tagging = "preserves_images" not in data.get("reading", ())  # both came with 0.7.0
-    if data.get("replaces_task") or (is_before_tagging and table.get("task") in (TAGGING, GENERATION)):
-        table["_replaced_task"] = table["task"]
+    table["_replaced_task"] = _find_replaced_task(data)
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
+
+
+def _find_replaced_task(data: Mapping[str, Any]) -> str | None:
+    """Return the stored task's name if the task was the user's own, although a built-in task has that name."""
+    name: str | None = data["spec"].get("task")
+    # Segmentation came with the reading options in 0.6.0, and the other tasks with "preserves_images" in 0.7.0.
+    was_built_in = "reading" in data and (name == SEGMENTATION or "preserves_images" in data["reading"])
+    if name in REPLACEABLE_TASKS and (data.get("replaces_task") or not was_built_in):
+        return name
+    if name in REPLACED_TASKS:
+        raise ConfigError(f"The model needs the built-in task {name!r}; got your task of that name. Rename your task.")
+    return None
 
 
 def _to_tuple(value: Any) -> tuple[Any, ...]:

@@ -61,13 +61,34 @@ def test_a_task_with_a_later_built_in_name_trains_as_under_any_other_name(name, 
         get_task(DataInfo.from_json(stored))
 
 
-@pytest.mark.parametrize("name", ["tagging", "generation"])
+@pytest.mark.parametrize("name", REPLACEABLE_TASKS)
 def test_an_earlier_release_stored_only_custom_tasks_under_these_names(name):
     stored = fit("rating")[0].data.to_json()
     stored["spec"]["task"] = name
     del stored["reading"]["preserves_images"]
+    if name == "segmentation":
+        del stored["reading"]
     with pytest.raises(ConfigError, match="first import the module that registers it"):
         get_task(DataInfo.from_json(stored))
+
+
+def test_a_model_of_the_built_in_task_does_not_get_the_replacement(forget_tasks):
+    stored = fit("rating")[0].data.to_json()
+    stored["spec"]["task"] = "tagging"
+    assert DataInfo.from_json(stored).spec.has_steps
+    register_task(type("Own", (Rating,), {"name": "tagging"}))
+    with pytest.raises(ConfigError, match="needs the built-in task 'tagging'"):
+        DataInfo.from_json(stored)
+
+
+def test_the_task_may_be_an_unregistered_object_or_be_registered_after_the_spec(forget_tasks):
+    own = type("Own", (Rating,), {"name": "tagging"})
+    rows = fit("rating")[1]
+    options = {"training": {"epochs": 1}, "workers": 1}
+    by_object = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(["x"], "y", task=own()), **options)
+    spec = sparkdl.DataSpec(["x"], "y", task="tagging")
+    register_task(own)
+    np.testing.assert_array_equal(sparkdl.fit(rows, "mlp", spec, **options).predict(rows), by_object.predict(rows))
 
 
 def test_a_configuration_imports_the_module_that_replaces_a_task(forget_tasks, tmp_path, monkeypatch):
