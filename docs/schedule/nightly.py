@@ -32,10 +32,11 @@ SKIPPED = 99  # Airflow's exit code for a skipped task
 
 def build_command(step: str, args: argparse.Namespace) -> list[str] | None:
     """Return the arguments of a step's sparkdl command, or None if the step must be skipped."""
-    command = [step, args.conf, f"--as-of={args.as_of}", *(f"--set={each}" for each in args.set)]
+    shared = [f"--as-of={args.as_of}", *(f"--allow-code={module}" for module in args.allow_code)]
+    command = [step, args.conf, *shared, *(f"--set={each}" for each in args.set)]
     if step == "retrain":
         return command
-    config = load(args.conf, args.set)
+    config = load(args.conf, args.set, args.allow_code)
     if config.registry is None or config.monitor is None:
         raise ConfigError(f"{args.conf} must have a [registry] and a [monitor] section. See docs/monitoring.md.")
     registry = Registry.at(config.registry.path, config.registry.name)
@@ -47,7 +48,7 @@ def build_command(step: str, args: argparse.Namespace) -> list[str] | None:
         return None if is_first_night else command
     if production is None or is_from_tonight:  # a repeated night keeps the earlier version's predictions
         return None
-    source = [f"--registry={config.registry.path}", f"--name={config.registry.name}", f"--as-of={args.as_of}"]
+    source = [f"--registry={config.registry.path}", f"--name={config.registry.name}", *shared]
     return [step, *source, config.monitor.path or config.monitor.table]
 
 
@@ -81,6 +82,7 @@ def main() -> int:
     parser.add_argument("conf", help="TOML configuration file with [lake], [registry] and [monitor] sections")
     parser.add_argument("--as-of", required=True, metavar="DATE", help="partition to score and to learn")
     parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a key")
+    parser.add_argument("--allow-code", action="append", default=[], metavar="MODULE", help="module of custom classes")
     parser.add_argument("--only", choices=STEPS, help=f"run one step, and exit with {SKIPPED} if it is skipped")
     parser.add_argument("--retry-delay", type=float, default=300, metavar="SECONDS", help="pause before a retry")
     args = parser.parse_args()

@@ -76,3 +76,14 @@ def test_steps_are_skipped_retried_and_reported(
     command = [sys.executable, SCHEDULES / "nightly.py", ROOT / CONF, *options]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ((tmp_path / "calls").read_text(), done.returncode) == (calls, expected), done.stderr
+
+
+@pytest.mark.long
+def test_every_step_may_import_the_allowed_modules(tmp_path: Path) -> None:
+    registry = Registry.at(str(tmp_path), "delays")
+    assert registry.promote(registry.publish(lambda _: None, {"as_of": FIRST_NIGHT}).name, None, "first")
+    (tmp_path / "sparkdl.py").write_text("import sys\nprint(sys.argv[1], '--allow-code=own_task' in sys.argv)")
+    options = ["--as-of", SECOND_NIGHT, "--set", f"registry.path={tmp_path}", "--allow-code", "own_task"]
+    command = [sys.executable, SCHEDULES / "nightly.py", ROOT / CONF, *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines() == ["predict True", "retrain True", "monitor True"]
