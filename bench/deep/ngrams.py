@@ -28,6 +28,7 @@ import sparkdl
 from bench.deep.text import cpu_seconds, fit, read
 from bench.serving.predict import measure_queries
 from bench.support.report import Row, arguments, report
+from sparkdl.train.step import allocator
 
 BUCKETS, DIM = 1 << 17, 64  # sparkdl's defaults
 QUERIES = 40_000  # in each table
@@ -59,6 +60,7 @@ def time_predict(model: sparkdl.TrainedModel, rival: Path, texts: list[str], run
 
 def score_with_fasttext(path: str, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Yield the likeliest label of each text, and its probability."""
+    allocator.retain_freed_memory(allocator.USUAL)  # as sparkdl does when it scores
     model = fasttext.load_model(path)
     for batch in batches:
         labels, probabilities = model.predict(batch["text"].to_pylist())

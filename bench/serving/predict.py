@@ -39,6 +39,7 @@ import sparkdl
 from bench.support.report import Row, arguments, report
 from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.nn import zoo
+from sparkdl.train.step import allocator
 
 __all__ = ["main"]
 
@@ -83,6 +84,7 @@ def onnx_predictor(path: str, names: tuple[str, ...]) -> Callable[..., np.ndarra
     import onnxruntime
     import pandas as pd
 
+    allocator.retain_freed_memory(allocator.USUAL)  # as sparkdl does when it scores
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = options.inter_op_num_threads = 1
     session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])

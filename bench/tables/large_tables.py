@@ -30,6 +30,7 @@ import sparkdl
 from bench.data.folder import require_all
 from bench.support.epochs import EpochRecorder
 from bench.support.report import Row, arguments, report
+from sparkdl.train.step import allocator
 
 FIRST_TEST_DAY = "2001-06-01"
 PARTS = ("spark", "trees", "growth")
@@ -135,6 +136,9 @@ def main() -> None:
     paths = require_all(*(f"large/{name}.parquet" for name in args.tables))
     builder = SparkSession.builder.master(args.master).config("spark.driver.memory", "4g")
     builder = builder.config("spark.ui.enabled", "false").config("spark.ui.showConsoleProgress", "false")
+    # XGBoost's workers get the allocator settings that sparkdl's set for themselves.
+    builder = builder.config("spark.executorEnv.MALLOC_MMAP_THRESHOLD_", allocator.LARGEST_IN_HEAP)
+    builder = builder.config("spark.executorEnv.MALLOC_TRIM_THRESHOLD_", allocator.TRAINING_TRIM_BYTES)
     rows = list[Row]()
     for name, path in zip(args.tables, paths, strict=True):
         table = pd.read_parquet(path)
