@@ -85,9 +85,11 @@ def read_recalls(evaluation: Mapping[str, Any] | None) -> list[ClassRecall]:
 
 def list_new_classes(model: TrainedModel, earlier: TrainedModel, recalls: Sequence[ClassRecall] = ()) -> list[Label]:
     """List the classes of `model` that an `earlier` version lacks, or has not learned according to its `recalls`."""
+    if not earlier.data.classes:  # a model of histories has no scorer either
+        return []
     known = {*earlier.data.classes} - {each.label for each in recalls if not each.is_learned}
     has_probabilities = model._scorer.predicts_probabilities or model.data.spec.label_position
-    is_measurable = earlier.data.classes and has_probabilities and model.model.out_shape != (1,)
+    is_measurable = has_probabilities and model.model.out_shape != (1,)
     return [label for label in model.data.classes if label not in known] if is_measurable else []
 
 
