@@ -244,7 +244,11 @@ def test_every_task_is_served_and_logged(name, tmp_path):
     params = {"probability": True} if model.classes else {}
     query = parse_query(json.dumps({"inputs": rows.to_pydict(), "params": params}).encode(), JSON, served.columns)
     reply = json.loads(encode_reply(served.predict(query), served.version))
-    np.testing.assert_allclose(list_numbers(reply["predictions"]), compute_numbers(model, rows), rtol=1e-4, atol=1e-6)
+    if model.data.spec.has_answers:
+        assert reply["predictions"] == list(model.predict(rows))
+    else:
+        numbers = list_numbers(reply["predictions"])
+        np.testing.assert_allclose(numbers, compute_numbers(model, rows), rtol=1e-4, atol=1e-6)
     query = query._replace(params={})
     predictions, outputs = served.predict_for_log(query)
     assert encode_reply(predictions, "1") == encode_reply(served.predict(query), "1")
