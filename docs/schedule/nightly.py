@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import subprocess
 import sys
 import time
@@ -86,6 +87,8 @@ def main() -> int:
     parser.add_argument("--only", choices=STEPS, help=f"run one step, and exit with {SKIPPED} if it is skipped")
     parser.add_argument("--retry-delay", type=float, default=300, metavar="SECONDS", help="pause before a retry")
     args = parser.parse_args()
+    if args.allow_code:
+        sys.path.append(os.getcwd())  # where the commands look for these modules too
     logging.basicConfig(format="%(message)s")
     log.setLevel(logging.INFO)
     if args.only:

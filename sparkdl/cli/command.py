@@ -142,6 +142,15 @@ def import_allowed_modules(modules: Sequence[str]) -> None:
             ) from e
 
 
+def _import_available_modules(modules: Sequence[str]) -> None:
+    """Import the modules passed to `--allow-code`, which a stored model may need even if the configuration does not."""
+    if modules and os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
+    for name in modules:
+        with suppress(ImportError):  # reported where the module is needed
+            importlib.import_module(name)
+
+
 def build_quiet_jvm_env_vars() -> dict[str, str]:
     """Return environment variables that silence Spark's startup log.
 
@@ -278,11 +287,10 @@ def run_command_reporting_errors(
     handler.setFormatter(_MaskingFormatter("%(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(level=logging.INFO if args.verbose else logging.WARNING, handlers=[handler])
     logging.getLogger("py4j").setLevel(logging.WARNING)
-    if getattr(args, "allow_code", None) and os.getcwd() not in sys.path:
-        sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
     try:
         with _handle_interrupts_quietly(), warn_once(), ExitStack() as cleanup:
             cleanup.callback(_command_cleanup.reset, _command_cleanup.set(cleanup))
+            _import_available_modules(getattr(args, "allow_code", None) or ())
             return main(args)
     except KeyboardInterrupt as e:
         print(f"stopped: {e}" if str(e) else "stopped", file=sys.stderr)

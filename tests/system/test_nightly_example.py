@@ -84,6 +84,11 @@ def test_every_step_may_import_the_allowed_modules(tmp_path: Path) -> None:
     assert registry.promote(registry.publish(lambda _: None, {"as_of": FIRST_NIGHT}).name, None, "first")
     (tmp_path / "sparkdl.py").write_text("import sys\nprint(sys.argv[1], '--allow-code=own_task' in sys.argv)")
     options = ["--as-of", SECOND_NIGHT, "--set", f"registry.path={tmp_path}", "--allow-code", "own_task"]
+    (tmp_path / "own_task.py").write_text(
+        "from sparkdl.tasks.registry import Regression, register_task\n"
+        "register_task(type('Own', (Regression,), {'name': 'own'}))\n"
+    )
+    options += ["--set", "data.task=own"]
     command = [sys.executable, SCHEDULES / "nightly.py", ROOT / CONF, *options]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout.splitlines() == ["predict True", "retrain True", "monitor True"]

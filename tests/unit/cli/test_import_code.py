@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import sys
+
 import pytest
 
+from sparkdl.__main__ import main
 from sparkdl.cli.command import import_allowed_modules
 from sparkdl.errors import ConfigError
 
@@ -10,3 +13,13 @@ def test_missing_module_is_named_in_the_error() -> None:
     import_allowed_modules(["json"])
     with pytest.raises(ConfigError, match=r"--allow-code my_layerz: the module cannot be imported .* PYTHONPATH"):
         import_allowed_modules(["json", "my_layerz"])
+
+
+@pytest.mark.parametrize("command", ["train", "retrain --as-of=1", "monitor --as-of=1", "tune"])
+def test_allowed_modules_are_imported_although_no_configuration_names_them(command, tmp_path, monkeypatch, capsys):
+    (tmp_path / "stored_layers.py").write_text("")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    main([*command.split(), "absent.toml", "--allow-code=only_on_executors", "--allow-code=stored_layers"])
+    assert sys.modules.pop("stored_layers", None) is not None
+    assert "absent.toml" in capsys.readouterr().err
