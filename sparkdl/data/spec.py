@@ -347,8 +347,7 @@ class DataSpec:
         if self.task_name is None:
             inferred = "regression" if self.target == "values" else "classification"
             object.__setattr__(self, "task", _InferredTaskName(inferred))
-        is_foreign = not isinstance(task, str | None) and not type(task).__module__.startswith("sparkdl.")
-        if self.task_name in REPLACED_TASKS or (is_foreign and self.task_name in REPLACEABLE_TASKS):
+        if self.replaces_task:
             object.__setattr__(self, "_replaced_task", self.task_name)
 
     @property
@@ -360,6 +359,8 @@ class DataSpec:
     @property
     def replaces_task(self) -> bool:
         """Whether `task` is the user's own, although a built-in task has the same name."""
+        if not isinstance(self.task, str | None):
+            return self.task_name in REPLACEABLE_TASKS and not type(self.task).__module__.startswith("sparkdl.")
         return self.task_name is not None and self.task_name in (self._replaced_task, *REPLACED_TASKS)
 
     @property
@@ -693,9 +694,14 @@ def _find_replaced_task(data: Mapping[str, Any]) -> str | None:
     was_built_in = "reading" in data and (name == SEGMENTATION or "preserves_images" in data["reading"])
     if name in REPLACEABLE_TASKS and (data.get("replaces_task") or not was_built_in):
         return name
-    if name in REPLACED_TASKS:
-        raise ConfigError(f"The model needs the built-in task {name!r}; got your task of that name. Rename your task.")
+    require_built_in_task(name)
     return None
+
+
+def require_built_in_task(name: object) -> None:
+    """Raise ConfigError if a custom task has replaced the built-in task `name`, which a model or its data implies."""
+    if isinstance(name, str) and name in REPLACED_TASKS:
+        raise ConfigError(f"The model needs the built-in task {name!r}; got your task of that name. Rename your task.")
 
 
 def _to_tuple(value: Any) -> tuple[Any, ...]:

@@ -22,7 +22,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
+from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec, require_built_in_task
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks import Task
 
@@ -65,6 +65,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
     if given.task in open_tasks and given.reads_contents and len(spec.label_columns) == 1:
         tagged = find_tagged_column(sample, spec.label_name, names, given.task == TAGGING or given.modality == "text")
         given = given._replace(task=TAGGING, tagged=tagged) if tagged else given
+    require_built_in_task(given.task)
     task = None
     if given.task not in (SEGMENTATION, TAGGING) and given.unlabeled_task is None:
         task = _infer_task(rows, sample, spec, given.task)

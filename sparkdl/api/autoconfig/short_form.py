@@ -242,7 +242,7 @@ def _infer_call(
     roles = {key: value for key, value in arguments.items() if key in ROLES}
     draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
-    task = OWN_TASK if draft.replaces_task else arguments.get("task")
+    task = OWN_TASK if draft.replaces_task and "task" in options else arguments.get("task")
     if task is None and (loss is not None or _is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
     features = draft.features if "features" in arguments else ()

@@ -25,7 +25,7 @@ from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.spec import SEGMENTATION, TAGGING
+from sparkdl.data.spec import SEGMENTATION, TAGGING, require_built_in_task
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import choose_separator, collect_tags, repeat_items, split_tags, weigh_spaces
 from sparkdl.data.vision.values import is_file_struct_type
@@ -66,6 +66,7 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
     """
     if isinstance(loss, PerPosition):
         task = SEGMENTATION if isinstance(loss, PerPixel) else TAGGING
+        require_built_in_task(task)
         return resolve_mask_target(data, replace(spec, task=task), loss.loss, net)
     is_foreign = is_foreign_loss(loss)
     if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
@@ -80,6 +81,7 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
             spec = replace(spec, task=SEGMENTATION)
         elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
             spec = replace(spec, task=TAGGING)
+        require_built_in_task(spec.task_name)
     if not spec.label_position:
         return spec, loss
     if is_foreign:

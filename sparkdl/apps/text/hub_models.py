@@ -16,7 +16,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
-from sparkdl.data.spec import TAGGING
+from sparkdl.data.spec import TAGGING, require_built_in_task
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import Image, select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns, drop_fine_tuned_encoder_weights, load_encoders
@@ -75,6 +75,7 @@ def from_pretrained(
     name = os.fspath(name)
     config = read_model_config(name, revision)
     if config["model_type"] in DECODERS:
+        require_built_in_task(GENERATION.name)
         spec = DataSpec(features, label, task=GENERATION.name, target="values")  # type: ignore[arg-type]
         return _load_language_model(declare_model_columns(spec, name, {"revision": revision, "max_length": max_length}))
     if (head := find_head(config)) is None:
@@ -84,6 +85,7 @@ def from_pretrained(
             f"sparkdl.fit(df, {name!r}, label=...), or compute embeddings with sparkdl.pretrained.load."
         )
     spec = DataSpec(features, label or "label", missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
+    require_built_in_task(spec.task_name)
     options = {"tune": "full", "revision": revision, "max_length": max_length}
     spec = load_encoders(declare_model_columns(spec, name, options), is_finished=True)
     encoder = select_pretrained(spec.columns)[spec.features[0]].get_encoder()

@@ -25,7 +25,7 @@ from sparkdl._text import match_name
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection
+from sparkdl.api.autoconfig.selection import OWN_TASK, SPLIT_KEYS, Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
@@ -42,7 +42,7 @@ from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
 from sparkdl.data.io.arrow import is_spark_image_type
 from sparkdl.data.io.image_files import LABEL
-from sparkdl.data.spec import SCALING, DataSpec, add_guesses
+from sparkdl.data.spec import REPLACED_TASKS, SCALING, DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.defaults.columns import may_read_contents
@@ -163,6 +163,8 @@ def _describe_overrides(
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
     network = match_name(str(model.get("name", "")), NETWORKS) or None
     given = given._replace(network=network, may_be_module="function" in model)
+    if str(keys.get("task")) in REPLACED_TASKS:
+        given = given._replace(task=OWN_TASK)
     if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
         given = given._replace(features=keys["features"])
     if not model.get("weights"):

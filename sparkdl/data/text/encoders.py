@@ -10,7 +10,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping
+from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping, require_built_in_task
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.chat import Chat
@@ -42,8 +42,10 @@ def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> 
     has_task = spec.task_name or spec.declares_classification or spec.target == "values"
     if has_task or any(kind.head for kind in select_pretrained(spec.columns).values()):
         return spec
-    is_language_model = read_architecture(name, options.get("revision") or "").modality == "chat"
-    return replace(spec, task=GENERATION) if is_language_model else spec
+    if read_architecture(name, options.get("revision") or "").modality != "chat":
+        return spec
+    require_built_in_task(GENERATION)
+    return replace(spec, task=GENERATION)
 
 
 def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:

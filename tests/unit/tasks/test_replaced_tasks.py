@@ -4,9 +4,11 @@ import sys
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
+from sparkdl.__main__ import main
 from sparkdl.config import from_dict
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import REPLACEABLE_TASKS, REPLACED_TASKS
@@ -103,3 +105,41 @@ def test_a_configuration_imports_the_module_that_replaces_a_task(forget_tasks, t
     del sys.modules["own_tagging"]
     assert config.loss == Rating.default_loss
     assert not config.data.spec.has_steps
+
+
+def make_recordings(classes=("up", "down")):
+    steps = np.random.default_rng(0).normal(size=(24, 6, 2))
+    return pa.table({"x": steps.tolist(), "y": np.where(steps[..., 0] > 0, *classes).tolist()})
+
+
+def test_a_model_in_memory_keeps_its_built_in_task(forget_tasks, tmp_path):
+    rows = make_recordings()
+    trained = sparkdl.fit(rows, label="y", epochs=1, workers=1)
+    trained.save(tmp_path / "before")
+    loaded = sparkdl.load(tmp_path / "before")
+    register_task(type("Own", (Rating,), {"name": "tagging"}))
+    trained.save(tmp_path / "trained")
+    loaded.save(tmp_path / "loaded")
+    forget_tasks()
+    assert sparkdl.load(tmp_path / "trained").data.spec.has_steps
+    assert sparkdl.load(tmp_path / "loaded").data.spec.has_steps
+
+
+@pytest.mark.parametrize(
+    ("columns", "classes"),
+    [({"label": "y"}, ("up", "down")), ({"spec": sparkdl.DataSpec(["x"], "y")}, (1, 2))],
+    ids=["label", "spec"],
+)
+@pytest.mark.parametrize(("name", "network"), [("tagging", "lstm_classifier"), ("segmentation", "unet")])
+def test_an_inferred_task_is_never_the_replacement(name, network, columns, classes, forget_tasks):
+    register_task(type("Own", (Rating,), {"name": name}))
+    with pytest.raises(ConfigError, match=f"needs the built-in task {name!r}"):
+        sparkdl.fit(make_recordings(classes), network, **columns, epochs=1, workers=1)
+
+
+def test_the_command_line_trains_the_replacement_that_the_user_names(forget_tasks, tmp_path):
+    own = register_task(type("Own", (Rating,), {"name": "tagging"}))
+    pq.write_table(fit("rating")[1], tmp_path / "rows.parquet")
+    paths = [f"--data={tmp_path / 'rows.parquet'}", f"--output={tmp_path / 'model'}"]
+    assert main(["train", *paths, "--label=y", "--set=data.task=tagging", "--set=training.epochs=1"]) == 0
+    assert isinstance(get_task(sparkdl.load(tmp_path / "model").data), own)
