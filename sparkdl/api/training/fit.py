@@ -148,7 +148,8 @@ def fit(
             trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
             So does the result of `nn.onnx.from_onnx`. "anomaly" and "autoencoder" train without a label. The
             Hugging Face name or the folder of a pretrained model is fine-tuned on texts, pairs of texts, lists of words
-            or photos. Defaults to a network that suits the features.
+            or photos, and a language model on prompts with answers or on chats. Defaults to a network that suits the
+            features.
         spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`,
             and "recommender" takes `Interactions`. With `label`, a dict sets further options of `DataSpec`, such as
             `{"valid_fraction": 0.2}`.
