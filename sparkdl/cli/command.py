@@ -135,10 +135,10 @@ def import_allowed_modules(modules: Sequence[str]) -> None:
     for name in modules:
         try:
             importlib.import_module(name)
-        except ImportError as e:
+        except Exception as e:  # importing user code can raise anything
             raise ConfigError(
-                f"--allow-code {name}: the module cannot be imported ({e}). Put its folder on PYTHONPATH, or ship it "
-                "with --py-files."
+                f"--allow-code {name}: the module cannot be imported ({type(e).__name__}: {e}). Put its folder on "
+                "PYTHONPATH, or ship it with --py-files."
             ) from e
 
 
@@ -147,8 +147,8 @@ def _import_available_modules(modules: Sequence[str]) -> None:
     if modules and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
     for name in modules:
-        with suppress(ImportError):  # reported where the module is needed
-            importlib.import_module(name)
+        with suppress(ConfigError):  # reported where the module is needed
+            import_allowed_modules([name])
 
 
 def build_quiet_jvm_env_vars() -> dict[str, str]:

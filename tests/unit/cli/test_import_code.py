@@ -23,3 +23,14 @@ def test_allowed_modules_are_imported_although_no_configuration_names_them(comma
     main([*command.split(), "absent.toml", "--allow-code=only_on_executors", "--allow-code=stored_layers"])
     assert sys.modules.pop("stored_layers", None) is not None
     assert "absent.toml" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["train job.toml", "evaluate model rows.csv"])
+def test_a_module_that_raises_is_a_configuration_error(command, tmp_path, monkeypatch, capsys):
+    (tmp_path / "broken.py").write_text("{}['WIDTH']")
+    data = 'data = {train = "rows.csv", features = ["x"], label = "y"}'
+    (tmp_path / "job.toml").write_text(f'{data}\nmodel.function = "broken:build"')
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    assert main([*command.split(), "--allow-code=broken"]) == 2
+    assert "cannot be imported (KeyError: 'WIDTH')" in capsys.readouterr().err
