@@ -182,7 +182,7 @@ class DataSpec:
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
             share, and loses its rarest values beyond that.
-        defaults_version: The version of the rules that choose the defaults, from 1 to 9. If omitted, a new model gets
+        defaults_version: The version of the rules that choose the defaults, from 1 to 10. If omitted, a new model gets
             the newest version that its strategy supports. Resuming and fine-tuning use the stored model's version.
 
     Raises:

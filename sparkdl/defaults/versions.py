@@ -10,7 +10,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from sparkdl.defaults.omissions import apply_default
 
-NEWEST_VERSION = 9
+NEWEST_VERSION = 10
 VERSIONS = tuple(range(1, NEWEST_VERSION + 1))
 
 _Row = TypeVar("_Row")
