@@ -151,8 +151,9 @@ class Muon(_MomentRule):
         groups = _group_params_by_decay_and_lr(self._adamw, params.size, tuple(segments))
         done = 0
         for (at, shape), direction in directions:
-            before = _restrict_groups(groups, done, at.start)
-            decay_and_update_weights(self._adamw, params, grad, slots, before, lr, t)
+            if done < at.start:
+                before = _restrict_groups(groups, done, at.start)
+                decay_and_update_weights(self._adamw, params, grad, slots, before, lr, t)
             w, g, m, v = (vec[at.start : at.stop] for vec in (params, grad, slots["m"], slots["v"]))
             # The second moment is not used here. With it, AdamW can continue from this state, as in retraining.
             update_moments(m, v, g, np.empty_like(w), self.momentum, self.beta2)

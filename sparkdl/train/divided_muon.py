@@ -15,6 +15,8 @@ from sparkdl.train.config import FitSpec
 
 # The cost, in parameters times the shorter side of their matrix, at which dividing saves one round of an allreduce.
 COST_PER_ROUND = 1_000_000
+# Dividing this many matrices pays at any size, as with LoRA, because each takes dozens of NumPy calls.
+MANY_MATRICES = 48
 
 
 def divide_orthogonalization(task: FitSpec, ranks: Ranks | None = None) -> FitSpec:
@@ -31,7 +33,8 @@ def is_orthogonalization_divided(task: FitSpec, size: int) -> bool:
     # Virtual workers promise the same bits for every worker count, which only exact arithmetic gives.
     if type(task.optimizer) is not Muon or task.training.virtual_workers is not None:
         return False
-    return does_dividing_pay(sum(sum(stack.costs) for stack in list_muon_matrices(task)), size)
+    stacks = list_muon_matrices(task)
+    return len(stacks) >= MANY_MATRICES or does_dividing_pay(sum(sum(stack.costs) for stack in stacks), size)
 
 
 def does_dividing_pay(cost: int, size: int) -> bool:

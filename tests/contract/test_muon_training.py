@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -13,6 +14,7 @@ from sparkdl import nn
 from sparkdl.optim import Muon, muon
 from sparkdl.strategies import AllReduce, ModelParallel, ParameterServer, TreeAggregate, tree_aggregate
 from sparkdl.train import Callback, divided_muon
+from sparkdl.train.matrices import bind_to_model
 from sparkdl.train.sparse import working_set
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -98,6 +100,14 @@ def test_each_matrix_is_orthogonalized_by_one_rank(
     model = fit(strategy, workers, updates=updates, dtype="float32")
     assert orthogonalized == [False] * 2 * model.updates
     np.testing.assert_allclose(model.params, fit(updates=updates, dtype="float32").params, atol=1e-4)
+
+
+@pytest.mark.parametrize(("hidden_layers", "is_divided"), [(47, False), (48, True)])
+def test_many_small_matrices_are_divided_among_many_ranks(hidden_layers, is_divided):
+    net = nn.Sequential([nn.Dense(2)] * (hidden_layers + 1))
+    model = nn.Model(net, nn.SoftmaxCrossEntropy(), (2,))
+    task = SimpleNamespace(model=model, optimizer=bind_to_model(Muon(), model), training=sparkdl.Training())
+    assert divided_muon.is_orthogonalization_divided(task, 64) == is_divided
 
 
 def test_virtual_workers_orthogonalize_exactly(orthogonalized):
