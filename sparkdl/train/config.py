@@ -206,6 +206,7 @@ class FitSpec:
         is_divisible: Whether the threads of a worker may each take a part of its rows through the network.
         divisor: Gives the number by which the gradient sums of a step are divided.
         step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
+        update_settings: The learning rate and the batch size for retraining, if that uses another optimizer.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
@@ -224,6 +225,7 @@ class FitSpec:
     is_divisible: bool = field(default=True, kw_only=True)
     divisor: Divisor = field(default=Divisor(), kw_only=True, repr=False)
     step_offset: int = field(default=0, kw_only=True, repr=False)
+    update_settings: tuple[float, int] | None = field(default=None, kw_only=True, repr=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:

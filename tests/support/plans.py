@@ -52,6 +52,9 @@ NETWORKS = {
     "resnet20": (TABLE, "resnet20", VECTOR | {"shape": [8, 8, 1]}),
     "lstm_classifier": (TABLE, "lstm_classifier", VECTOR | {"shape": [8, 8]}),
     **{name: (CASES[name].make_rows(240, 0), CASES[name].model, CASES[name].spec) for name in TASKS},
+    "named_classifier": (TABLE, ENCODER["encoder"], NOTE),
+    "named_tagger": (CASES["tagging"].make_rows(240, 0), CASES["tagging"].model, CASES["tagging"].spec),
+    "language_model": (CASES["generation"].make_rows(240, 0), CASES["generation"].model, CASES["generation"].spec),
 }
 SIZES = (300, 5_000, 50_000, 300_000, 5_000_000)
 SETTINGS = {
@@ -83,7 +86,7 @@ def list_scenarios(network):
     for rows in (5_000, 300_000):
         for name, settings in (SETTINGS | (TABULAR_SETTINGS if network == "tabular" else {})).items():
             yield f"{rows} {name}", rows, settings, None
-        for name, strategy in STRATEGIES.items() if network in ("tabular", "mlp") else ():
+        for name, strategy in STRATEGIES.items() if network in ("tabular", "mlp", "named_classifier") else ():
             yield f"{rows} {name}", rows, {}, strategy
 
 

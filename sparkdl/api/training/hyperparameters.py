@@ -101,7 +101,7 @@ def _apply_recipe(
             "To combine both, set training.recipe = true"
         )
         return choice if settings.training.recipe else choice._replace(notes=(note,))
-    if setting and info.train_rows > MANY_ROWS and recipe.supports("large batches"):
+    if setting and recipe.prefers_large_batches(info, settings.training, origin):
         note = f"training with small batches and their optimizer, without Muon or averaged weights: {setting} is set"
         return choice._replace(notes=(note, *choice.notes))
     return choice

@@ -219,7 +219,10 @@ class FitSettings:
             has_default_optimizer=is_default,
             _local_steps=choose_policy(info.spec, fixes_batches=is_fixed, is_warm_start=origin.is_warm_start),
         )
-        return Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
+        choice = Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
+        if grows_batches and self._small_batch_setting is None:
+            return recipe.adapt_to_large_batches(choice, given.training, origin)
+        return choice
 
     def _takes_network_rules(self, recipe: Recipe, spec: DataSpec, is_warm_start: bool) -> bool:
         """Return whether the recipe of deep networks chooses the optimizer, the length and the validation rows."""

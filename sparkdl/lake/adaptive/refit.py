@@ -84,9 +84,9 @@ class LastRefit:
         }
         empty = [name for name, d in columns.items() if d.missing == d.total_row_count]
         untyped = [name for name in empty if isinstance(columns[name], NumericHistogram)]
-        batch_size = int(task.training.batch_size)
+        lr, batch_size = task.update_settings or (task.optimizer.lr, task.training.batch_size)
         epochs = min(max(len(model.history), 1), int(task.training.epochs))
-        facts = cls(rows, task.optimizer.lr, batch_size, ranges, empty, untyped=untyped, epochs=epochs)
+        facts = cls(rows, lr, int(batch_size), ranges, empty, untyped=untyped, epochs=epochs)
         settings: Mapping[str, Setting] = model.settings or {}
         if "optimizer.name" not in settings or settings["optimizer.name"].source != networks.SOURCE.name:
             return facts

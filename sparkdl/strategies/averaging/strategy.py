@@ -57,7 +57,7 @@ class ModelAveraging(PeerStrategy):
 
     A new model with a default Muon trains with a larger batch, a higher rate and more epochs, so that each replica has
     a useful batch. Setting the batch size, the length of the fit, the schedule, `outer`, `elastic`, `start_step`, a
-    `compressor` or a `period` above 16 prevents that.
+    `compressor` or a `period` above 16 prevents that. A pretrained model keeps its batches.
 
     Args:
         period: Local steps between two averages. If omitted, it follows from the numbers of replicas and updates, and

@@ -16,7 +16,7 @@ from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.large_batch import BatchRule, choose_network_rule
+from sparkdl.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_rule
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, unwrap_loss
@@ -179,6 +179,14 @@ class Recipe(ABC):
     def choose_batch_rule(self, info: DataInfo) -> BatchRule:
         """Return the rule by which the batch size grows on large data, if the recipe supports large batches."""
         return choose_network_rule(info)
+
+    def prefers_large_batches(self, info: DataInfo, given: Training, origin: Origin) -> bool:
+        """Return whether the fit gets large batches, unless a setting suits only small ones."""
+        return self.supports("large batches") and info.train_rows > MANY_ROWS
+
+    def adapt_to_large_batches(self, choice: Choice, given: Training, origin: Origin) -> Choice:
+        """Apply the recipe's own rule for large batches, which follows the `BatchRule`. The settings allow Muon."""
+        return choice
 
     def choose(
         self, info: DataInfo, origin: Origin, constraints: Constraints, follow: Callable[[Recipe], Choice]

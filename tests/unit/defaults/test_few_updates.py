@@ -1,0 +1,149 @@
+"""Named text classifiers and taggers take few, large updates from a few thousand rows on."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import sparkdl
+from sparkdl.api.training.dataset import read_data
+from sparkdl.api.training.plan import plan_for_data
+from sparkdl.api.training.request import resolve_arguments, resolve_spec
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.workers import describe_cluster
+from sparkdl.backends.base import TaskSlots
+from sparkdl.lake.adaptive.refit import LastRefit
+from sparkdl.lake.validation.statistics import ReferenceStatistics
+from sparkdl.optim import AdamW, Muon
+from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
+from tests.support.task_cases import ENCODER, make_tagged_words
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+BERT = ENCODER["encoder"]
+WORDS = make_tagged_words(2400, 0).to_pandas()
+ROWS = WORDS.assign(text=WORDS.words.map(" ".join), other="my card", topic=WORDS.y.map(min))
+TAGGER = {"features": ["words"], "label": "y", "task": "tagging"}
+CLASSIFIER = {"features": ["text"], "label": "topic"}
+
+
+def plan(rows, spec=CLASSIFIER, net=BERT, strategy=None, slots=8, **settings):
+    """Plan a fit as if the data had this many rows."""
+    request = resolve_arguments(ROWS[:40], resolve_spec(spec), FitSettings(net, **settings), workers=1)
+    with read_data(request) as dataset:
+        request = dataset.complete_request(request)
+        info = replace(dataset.shards.info, train_counts=(rows,))
+    request = replace(request, workers=slots, strategy=strategy or AllReduce())
+    cluster = describe_cluster(request, request.strategy, slots, TaskSlots(slots))
+    return plan_for_data(request, info, cluster)
+
+
+def summarize(fit_spec):
+    return fit_spec.optimizer, fit_spec.schedule, fit_spec.training
+
+
+def fit(**options):
+    return sparkdl.fit(ROWS, BERT, TAGGER, **{"workers": 1, "callbacks": sparkdl.Progress(quiet=True)} | options)
+
+
+@pytest.mark.parametrize(
+    ("rows", "epochs", "batch_size"),
+    [(2400, 2, 64), (6000, 1, 64), (6000, 2, 128), (6000, 9, 128), (10_000, 2, 256), (100_000, 2, 1024)],
+)
+def test_the_batch_size_follows_the_rows_and_leaves_enough_updates(rows, epochs, batch_size):
+    fit_spec = plan(rows, training={"epochs": epochs}).fit_spec
+    assert fit_spec.training.batch_size == batch_size
+    assert fit_spec.optimizer.lr == pytest.approx(0.1 / math.sqrt(fit_spec.total_steps))
+
+
+def test_muon_updates_only_the_adapters():
+    fit_spec = plan(6000, TAGGER).fit_spec
+    segments = fit_spec.model.layout.trainable_segments
+    names = [stack.segment.name for stack in fit_spec.optimizer.list_matrices(segments)]
+    assert names == [segment.name for segment in segments if "/lora_" in segment.name]
+    assert names
+
+
+@pytest.mark.parametrize("strategy", [AllReduce(), ModelAveraging(), Gossip()], ids=lambda each: type(each).__name__)
+def test_the_cluster_changes_nothing(strategy):
+    assert summarize(plan(10_000, strategy=strategy, slots=16).fit_spec) == summarize(plan(10_000, slots=1).fit_spec)
+
+
+@pytest.mark.parametrize("spec", [CLASSIFIER, TAGGER], ids=["classifier", "tagger"])
+@pytest.mark.parametrize("rows", [500, 6000])
+def test_a_larger_batch_raises_the_rate_and_not_the_epochs(spec, rows):
+    small, large = (plan(rows, spec, training={"batch_size": size}).fit_spec for size in (32, 256))
+    assert small.training.epochs == large.training.epochs == plan(rows, spec).fit_spec.training.epochs
+    assert small.optimizer.lr < large.optimizer.lr <= 0.02
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rows": 2399},
+        {"training": {"batch_size": 16}},
+        {"optimizer": {"lr": 1e-4}},
+        {"optimizer": "sgd"},
+        {"schedule": "cosine"},
+        {"training": {"accumulate": 4}},
+        {"net": {"name": BERT, "tune": "full"}},
+        {"spec": CLASSIFIER | {"features": ["text", "other"]}},
+    ],
+    ids=["few-rows", "batch", "lr", "optimizer", "schedule", "accumulate", "full", "pairs"],
+)
+def test_other_fits_stay_as_in_version_9(options):
+    options = {"rows": 6000, "spec": CLASSIFIER} | options
+    released = options | {"spec": options["spec"] | {"defaults_version": 9}}
+    assert summarize(plan(**options).fit_spec) == summarize(plan(**released).fit_spec)
+
+
+def test_a_setting_that_keeps_small_batches_is_logged():
+    (departure,) = plan(6000, optimizer={"lr": 1e-4}).departures
+    assert "small batches" in departure.message
+    assert not plan(2399, optimizer={"lr": 1e-4}).departures
+
+
+@pytest.mark.parametrize("rows", [6000, 300_000])
+def test_retraining_updates_with_the_rate_and_the_batch_size_of_adamw(rows):
+    model = sparkdl.fit(ROWS[:16], BERT, TAGGER, epochs=1, workers=1)
+    new, released = (plan(rows, TAGGER | {"defaults_version": version}).fit_spec for version in (10, 9))
+    assert isinstance(new.optimizer, Muon)
+    assert isinstance(released.optimizer, AdamW)
+    refit = LastRefit.from_fit(new, model, ReferenceStatistics().to_json(), rows)
+    assert (refit.lr, refit.batch_size) == (released.optimizer.lr, released.training.batch_size)
+
+
+@pytest.fixture(scope="module")
+def tagger():
+    return fit()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["tree_aggregate", AllReduce(algorithm="ring"), "model_averaging", "gossip"])
+def test_each_job_type_learns_with_few_updates(strategy, tagger):
+    model = fit(strategy=strategy, workers=4)
+    assert model.settings["optimizer.name"].value == "muon"
+    assert model.updates == tagger.updates == 76
+    assert model.evaluate(ROWS)["accuracy"] > 0.99
+
+
+@pytest.mark.long
+def test_stored_weights_take_small_updates(tagger, tmp_path):
+    tagger.save(tmp_path / "model")
+    model = fit(weights=tmp_path / "model", epochs=2)
+    assert (model.settings["optimizer.name"].value, model.settings["training.batch_size"].value) == ("adamw", 16)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("epochs", "optimizer"), [(1, "adamw"), (2, "muon")])
+def test_a_fit_that_resumes_with_more_epochs_keeps_its_updates(epochs, optimizer, tmp_path):
+    first = fit(epochs=epochs, checkpoints=tmp_path)
+    resumed = fit(epochs=epochs + 1, checkpoints=tmp_path)
+    assert resumed.settings["optimizer.name"].value == optimizer
+    assert resumed.updates == first.updates // epochs
+
+
+@pytest.mark.long
+def test_the_recorded_arguments_repeat_the_fit(tagger):
+    np.testing.assert_array_equal(sparkdl.fit(ROWS, **tagger.settings.to_arguments()).params, tagger.params)
