@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.large_batch import set_batch_size
+from sparkdl.defaults.large_batch import grow_rate, set_batch_size
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer
@@ -36,10 +36,12 @@ FEW_UPDATES = Source("few, large updates of adapters", __name__)
 ADAPTERS = "*/lora_?"
 MIN_UPDATES = 75
 MIN_UPDATES_SAMPLES = 20_000  # beyond this many rows in all epochs, the updates grow with their cube root
-MIN_LARGE_BATCH = 64
+MIN_LARGE_BATCH = 128
 MAX_LARGE_BATCH = 4096
 RATE_UPDATES = 100  # the length of a fit that gets the rates as they are
 MAX_RATE_FACTOR = 2.0
+FULL_RATE_ROWS = 4800  # adapters would overfit fewer rows, so their rate falls with the square root
+MIN_RATE_SHARE = 0.5
 MOMENTUM = 0.8  # few updates cannot average over many
 
 
@@ -92,7 +94,8 @@ def take_few_updates(small: FitSpec, training: Training, batch_size: int, own: R
     updates = replace(small, training=training).total_steps
     factor = min(math.sqrt(RATE_UPDATES / updates), MAX_RATE_FACTOR)
     (encoder,) = find_encoders(small.model.net, small.info.shape).values()
-    lr = _choose_finetuning_lr(encoder.layer, own)
+    share = max(grow_rate(small.info.train_rows, FULL_RATE_ROWS, 1.0), MIN_RATE_SHARE)
+    lr = share * _choose_finetuning_lr(encoder.layer, own)
     rates = {ADAPTERS: 1.0, "*": own.others / lr}
     return replace(
         small,

@@ -55,7 +55,7 @@ class NamedDefaults(NamedTuple):
 
 
 NAMED_MODELS = VersionTable(NamedDefaults(), {10: {"large_batch_heads": ("texts", "words")}})
-USUAL = Pace(100, Rates(lora=1e-3, scales_lora=True), Rates(lora=0.01, others=0.003, scales_lora=True))
+USUAL = Pace(100, Rates(lora=1e-3, scales_lora=True), Rates(lora=0.007, others=0.003, scales_lora=True))
 # No linear probe has fitted its output layer.
 NEW_TAGGER = Pace(250, Rates(2e-3, 2.5e-4, 1e-2, scales_lora=True), Rates(lora=0.01, others=0.03, scales_lora=True))
 

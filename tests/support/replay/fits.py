@@ -222,7 +222,7 @@ DEFAULTS = {
     "valid_column": table(MLP, COLUMNS, "class", *MLPS, spec={"valid_column": "fold"}),
     "valid_key": table(TABULAR, COLUMNS, "class", "classification", spec={"key": ["city"], "valid_fraction": 0.3}),
     "few_updates": describe(
-        partial(rows.make_mixed_table, 2423), BERT, ["words"], "word_tags", "tagging", epochs=None, workers=4
+        partial(rows.make_mixed_table, 4843), BERT, ["words"], "word_tags", "tagging", epochs=None, workers=4
     ),
     "resnet": images("resnet20", ["pixels"], "class", "cnn", epochs=2),
     **{

@@ -22,7 +22,7 @@ from tests.support.task_cases import ENCODER, make_tagged_words
 pytestmark = pytest.mark.usefixtures("one_core")
 
 BERT = ENCODER["encoder"]
-WORDS = make_tagged_words(2400, 0).to_pandas()
+WORDS = make_tagged_words(4800, 0).to_pandas()
 ROWS = WORDS.assign(text=WORDS.words.map(" ".join), other="my card", topic=WORDS.y.map(min))
 TAGGER = {"features": ["words"], "label": "y", "task": "tagging"}
 CLASSIFIER = {"features": ["text"], "label": "topic"}
@@ -49,12 +49,12 @@ def fit(**options):
 
 @pytest.mark.parametrize(
     ("rows", "epochs", "batch_size"),
-    [(2400, 2, 64), (6000, 1, 64), (6000, 2, 128), (6000, 9, 128), (10_000, 2, 256), (100_000, 2, 1024)],
+    [(4800, 2, 128), (10_000, 1, 128), (6000, 2, 128), (6000, 9, 128), (10_000, 2, 256), (100_000, 2, 1024)],
 )
 def test_the_batch_size_follows_the_rows_and_leaves_enough_updates(rows, epochs, batch_size):
     fit_spec = plan(rows, training={"epochs": epochs}).fit_spec
     assert fit_spec.training.batch_size == batch_size
-    assert fit_spec.optimizer.lr == pytest.approx(0.1 / math.sqrt(fit_spec.total_steps))
+    assert fit_spec.optimizer.lr == pytest.approx(0.07 / math.sqrt(fit_spec.total_steps))
 
 
 def test_muon_updates_only_the_adapters():
@@ -78,10 +78,18 @@ def test_a_larger_batch_raises_the_rate_and_not_the_epochs(spec, rows):
     assert small.optimizer.lr < large.optimizer.lr <= 0.02
 
 
+@pytest.mark.parametrize(("rows", "share"), [(600, 0.5), (2700, 0.75), (4800, 1.0)])
+def test_few_rows_lower_the_rate_of_the_adapters_only(rows, share):
+    fit_spec = plan(rows, TAGGER, training={"batch_size": rows // 25, "epochs": 4}).fit_spec
+    assert fit_spec.total_steps == 100
+    assert fit_spec.optimizer.lr == pytest.approx(0.01 * share)
+    assert fit_spec.optimizer.lr * fit_spec.optimizer.rates["*"] == pytest.approx(0.03)
+
+
 @pytest.mark.parametrize(
     "options",
     [
-        {"rows": 2399},
+        {"rows": 4799},
         {"training": {"batch_size": 16}},
         {"optimizer": {"lr": 1e-4}},
         {"optimizer": "sgd"},
@@ -101,7 +109,7 @@ def test_other_fits_stay_as_in_version_9(options):
 def test_a_setting_that_keeps_small_batches_is_logged():
     (departure,) = plan(6000, optimizer={"lr": 1e-4}).departures
     assert "small batches" in departure.message
-    assert not plan(2399, optimizer={"lr": 1e-4}).departures
+    assert not plan(4799, optimizer={"lr": 1e-4}).departures
 
 
 @pytest.mark.parametrize("rows", [6000, 300_000])
@@ -131,7 +139,7 @@ def test_each_job_type_learns_with_few_updates(strategy, tagger):
 @pytest.mark.long
 def test_stored_weights_take_small_updates(tagger, tmp_path):
     tagger.save(tmp_path / "model")
-    model = fit(weights=tmp_path / "model", epochs=2)
+    model = fit(weights=tmp_path / "model")
     assert (model.settings["optimizer.name"].value, model.settings["training.batch_size"].value) == ("adamw", 16)
 
 
