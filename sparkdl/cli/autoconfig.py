@@ -14,7 +14,6 @@ from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.spec import SEGMENTATION, TAGGING
-from sparkdl.defaults.columns import may_read_contents
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -65,9 +64,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
 def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
     """Return what the options and the [data] section have chosen."""
     has_split = bool(data.valid or data.spec.valid_column)
-    return Selection(
-        args.features, args.exclude, args.task, has_split=has_split, reads_contents=may_read_contents(data.spec)
-    )
+    return Selection(args.features, args.exclude, args.task, has_split=has_split).keep_to_version(data.spec)
 
 
 def open_training_data(spark: SparkSession | None, data: DataConfig) -> DataFrame | FileDataset:

@@ -73,7 +73,7 @@ EXACT_STRATEGIES = ("auto", "tree_aggregate", "allreduce", "model_parallel")  # 
 OVERRIDE_SECTIONS = ("optimizer", "schedule")  # without a name these hold only overrides, so an added key is a change
 MAX_DIFFERENCES = 8
 # Increase the revision whenever the same rows and settings give other features or examples. A run keeps its own.
-NEWEST_REVISION = 3
+NEWEST_REVISION = 4
 REVISION = "data.revision"
 
 

@@ -45,6 +45,7 @@ class Encodings(NamedTuple):
         keeps_layers_sparse: Whether an estimator's `layers` read only the nonzero entries of such a vector.
         reads_contents: Whether the values in lists, and not only their types, decide how the lists are read.
         follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
+        trusts_guesses: Whether look-alikes of token ids, prices, tags and keys are taken for them without a check.
     """
 
     min_identifier_count: int = 2
@@ -54,6 +55,7 @@ class Encodings(NamedTuple):
     keeps_layers_sparse: bool = False
     reads_contents: bool = False
     follows_modules: bool = False
+    trusts_guesses: bool = False
 
 
 INFERENCE = VersionTable(
@@ -70,7 +72,8 @@ ENCODINGS = VersionTable(
     {
         7: {"large_table_rows": 100_000},
         8: {"min_marked_rows": 400, "finds_vector_numbers": True, "keeps_layers_sparse": True},
-        9: {"reads_contents": True, "follows_modules": True},
+        9: {"reads_contents": True, "follows_modules": True, "trusts_guesses": True},
+        10: {"trusts_guesses": False},
     },
 )
 
@@ -100,6 +103,11 @@ def may_keep_layers_sparse(given: DataSpec) -> bool:
 def may_read_contents(given: DataSpec) -> bool:
     """Return whether the values in lists decide how the lists are read, in the version of the user's spec."""
     return ENCODINGS.select_requested(given).reads_contents
+
+
+def may_trust_guesses(given: DataSpec) -> bool:
+    """Return whether guesses are not checked for look-alikes, in the version of the user's spec."""
+    return ENCODINGS.select_requested(given).trusts_guesses
 
 
 def may_follow_module(given: DataSpec) -> bool:

@@ -30,7 +30,7 @@ from sparkdl.data import DataSpec, SparseVector
 from sparkdl.data.ml_attributes import list_string_indexer_classes
 from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
-from sparkdl.defaults.columns import may_keep_layers_sparse, may_read_contents
+from sparkdl.defaults.columns import may_keep_layers_sparse
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
@@ -233,7 +233,7 @@ def _choose_network(
 def _infer_network(df: DataFrame, spec: DataSpec, initial_model: Any) -> tuple[DataSpec, str]:
     """Return the default network for the features, and their options. An initial model keeps its own options."""
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
-    given = Selection(spec.features, reads_contents=may_read_contents(spec if model is None else model.data.spec))
+    given = Selection(spec.features).keep_to_version(spec if model is None else model.data.spec)
     given = given.add_options(spec.to_dict())
     is_dense = model is not None and not model.data.spec.columns
     given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)

@@ -247,6 +247,11 @@ def takes_classes(loss: Loss | None) -> bool:
     return loss is None or loss.target == "classes"
 
 
+def takes_values(loss: object) -> bool:
+    """Return whether `loss` is a built-in loss, or the class of one, that takes numbers or tags instead of classes."""
+    return getattr(loss, "target", None) == "values"
+
+
 def applies_activation(loss: Loss) -> bool:
     """Return whether a built-in loss takes logits. A user's function gets the outputs as they are."""
     return loss.from_logits and not isinstance(loss, FunctionLoss | GraphLoss)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -11,19 +13,27 @@ from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.files import find_file_content
 from sparkdl.api.autoconfig.labels import find_tagged_column, infer_task
+from sparkdl.api.autoconfig.look_alikes import review_integer_lists
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
-from sparkdl.api.autoconfig.sampling import iterate_distinct_labels, list_leaves, read_sample, sample_and_profile
+from sparkdl.api.autoconfig.sampling import (
+    count_rows,
+    iterate_distinct_labels,
+    list_leaves,
+    read_sample,
+    sample_and_profile,
+)
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig
-from sparkdl.config.choices import names_pretrained_model
+from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec, require_built_in_task
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.tasks import Task
 
 if TYPE_CHECKING:
@@ -45,7 +55,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
     if not sample.num_rows:
         raise DataError(f"{path or 'The data'} must have rows; got no rows. Check the path and any row filter.")
     sample, names = _list_candidates(sample, data, given, door)
-    columns = profile_columns(sample, names, rows, path)
+    columns = _review_lists(profile_columns(sample, names, rows, path), lambda: sample, spec, given)
     has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
     if has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path))):
         given = given._replace(task=SEGMENTATION, features=())  # of the listed columns, only the images are read
@@ -61,14 +71,13 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
         if given.task not in (None, GENERATION):
             raise ConfigError(f"A language model has the task {GENERATION!r}; got {given.task!r}. Omit the task.")
         given = given._replace(task=GENERATION)
-    open_tasks = (TAGGING,) if given.may_be_module else (None, "classification", TAGGING)
-    if given.task in open_tasks and given.reads_contents and len(spec.label_columns) == 1:
-        tagged = find_tagged_column(sample, spec.label_name, names, given.task == TAGGING or given.modality == "text")
+    if (given.task == TAGGING or given.may_tag) and given.reads_contents and len(spec.label_columns) == 1:
+        tagged = find_tagged_column(sample, spec.label_name, names, given)
         given = given._replace(task=TAGGING, tagged=tagged) if tagged else given
     require_built_in_task(given.task)
     task = None
     if given.task not in (SEGMENTATION, TAGGING) and given.unlabeled_task is None:
-        task = _infer_task(rows, sample, spec, given.task)
+        task = _infer_task(rows, sample, spec, given)
     config = _report(choose(columns, task, data, given, door))
     profiles = {column.name: column for column in columns if column.name in config.features}
     is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
@@ -80,8 +89,23 @@ def infer_network(rows: DataFrame, data: DataConfig, given: Selection) -> Inferr
     names = data.spec.features
     columns = [ColumnProfile(name, pa.null()) for name in names]
     if len(names) == rows.columns.count(names[0]) == 1 and not given.has_columns:
-        columns = [sample_and_profile(rows, names[0])]
+        columns = _review_lists([sample_and_profile(rows, names[0])], partial(read_sample, rows), data.spec, given)
     return _report(choose(columns, None, data, given, ESTIMATOR))
+
+
+def _review_lists(
+    columns: Sequence[ColumnProfile], read_rows: Callable[[], pa.Table], spec: DataSpec, given: Selection
+) -> list[ColumnProfile]:
+    """Check whether integer lists are ids or amounts, unless the user's network or settings decide that."""
+    is_open = given.network in (None, DEFAULT, *TABLE_NETWORKS) and not given.declares_array
+    if given.trusts_guesses or not (is_open and given.reads_contents):
+        return list(columns)
+
+    def read_column(name: str) -> tuple[pa.ChunkedArray, pa.ChunkedArray | None]:
+        sample = match_batch(read_rows(), [name, *spec.label_columns])
+        return sample[name], next((sample[each] for each in spec.label_columns if each in sample.column_names), None)
+
+    return [review_integer_lists(each, partial(read_column, each.name), len(columns) == 1) for each in columns]
 
 
 def _report(config: InferredConfig) -> InferredConfig:
@@ -110,13 +134,14 @@ def _list_candidates(sample: pa.Table, data: DataConfig, given: Selection, door:
     return match_batch(sample, names), names
 
 
-def _infer_task(rows: Any, sample: pa.Table, spec: DataSpec, named: str | None) -> Task:
+def _infer_task(rows: Any, sample: pa.Table, spec: DataSpec, given: Selection) -> Task:
     """Infer the task from the distinct labels of all rows, or from the sample if the labels are lists."""
     label = sample[spec.label_columns[0]]
     dtype = get_logical_type(label.type)
     if is_list(dtype):
-        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), named)
-    return infer_task(spec, dtype, iterate_distinct_labels(rows, spec.label_columns), named)
+        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
+    count = None if given.trusts_guesses else partial(count_rows, rows)
+    return infer_task(spec, dtype, iterate_distinct_labels(rows, spec.label_columns), given.task, count_rows=count)
 
 
 def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:

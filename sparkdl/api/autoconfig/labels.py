@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
+from sparkdl.api.autoconfig.lists import profile_lists
+from sparkdl.api.autoconfig.look_alikes import are_attributes, are_class_names, have_word_order, warn_of_merged_labels
+from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.spec import TAGGING
 from sparkdl.data.step_labels import measure_lists
 from sparkdl.data.text_labels import (
     COMBINATIONS_PER_TAG,
@@ -32,10 +36,18 @@ MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; 
 MAX_TEXT_LABELS = 10_000  # distinct strings that are inspected for numbers and lists of tags
 
 
-def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[Any]], family: str | None) -> Task:
+def infer_task(
+    spec: DataSpec,
+    dtype: pa.DataType,
+    batches: Iterable[Sequence[Any]],
+    family: str | None,
+    *,
+    count_rows: Callable[[], int] | None = None,
+) -> Task:
     """Infer the task from the first label column's type and from batches of distinct labels.
 
-    `family` is the task that the user has chosen, if any.
+    `family` is the task that the user has chosen, if any. With `count_rows`, strings that only resemble prices or tags
+    stay classes if there are enough rows for each.
     """
     if family == MULTILABEL.name:
         return MULTILABEL
@@ -45,9 +57,14 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
         has_tags = _are_integer_tags(next(iter(batches), ()))
     if is_text(dtype) and not has_several_columns and family is None and spec.label not in spec.text:
         labels = _collect_strings(batches)
-        if weigh_spaces(labels) == Evidence.CLEAR:
+        are_spaced_tags = weigh_spaces(labels) == Evidence.CLEAR
+        parts = split_numbers_and_words(labels)
+        if count_rows and (are_spaced_tags or parts) and are_class_names(labels, count_rows):
+            return CLASSIFICATION
+        if are_spaced_tags:
+            warn_of_merged_labels(spec.label_name, labels)
             return MULTILABEL
-        if parts := split_numbers_and_words(labels):
+        if parts:
             numbers, words = parts
             # A few labels such as 401.9 and V58.61 are codes.
             are_codes = len(labels) <= MAX_INTEGER_CLASSES and any(map(str.isdigit, "".join(words)))
@@ -66,11 +83,11 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
 
 
-def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], is_expected: bool) -> str | None:
+def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
     """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
 
-    Unless tagging `is_expected`, lists of numbers with one length are left to regression, and lists that repeat no item
-    to multi-label tasks.
+    Unless the task or the network calls for tagging, lists of numbers with one length are left to regression. Lists
+    that repeat no item, and attributes of the items, are left to multi-label tasks.
     """
     sample = sample.filter(sample[label].is_valid())
     labels = decode_arrow_encodings(sample[label].combine_chunks())
@@ -82,11 +99,24 @@ def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], is_ex
     lists = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in names}
     aligned = [n for n in names if is_list(lists[n].type) and np.mean(measure_lists(lists[n]) == lengths) > MOST_ROWS]
     words = [name for name in aligned if is_text(lists[name].type.value_type)]
-    is_discrete = words or is_text(labels.type.value_type) or len(set(lengths)) > 1
-    is_evident = is_discrete and repeat_items([items for items in labels.to_pylist() if items])
-    if not (aligned and (is_expected or is_evident)):
+    if not aligned:
         return None
-    return max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
+    tagged = max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
+    if given.task == TAGGING or given.modality == "text":
+        return tagged
+    tags = [row or () for row in labels.to_pylist()]
+    are_names = is_text(labels.type.value_type)
+    varies = len(set(lengths)) > 1
+    if not (words or are_names or varies) or not repeat_items([row for row in tags if row]):
+        return None
+    # No other task takes integer lists that vary in length and repeat an item.
+    if given.trusts_guesses or (varies and not are_names):
+        return tagged
+    if pa.types.is_nested(lists[tagged].type.value_type) or profile_lists(tagged, lists[tagged])[1].is_signal:
+        return tagged
+    items = [row or () for row in lists[tagged].to_pylist()]
+    is_tagged = not are_attributes(items, tags) if are_names else have_word_order(items)
+    return tagged if is_tagged else None
 
 
 def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:

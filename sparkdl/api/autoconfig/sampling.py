@@ -68,6 +68,13 @@ def iterate_distinct_labels(rows: Any, labels: Sequence[str]) -> Iterator[Sequen
         yield [row[0] for row in distinct.limit(MAX_TEXT_LABELS).collect()]
 
 
+def count_rows(rows: Any) -> int:
+    """Count the rows of a DataFrame, a table or files."""
+    if is_spark_frame(rows):
+        return int(rows.count())
+    return len(rows) if isinstance(rows, pa.Table) else sum(batch.num_rows for batch in rows.batches())
+
+
 def list_leaves(name: str, dtype: pa.DataType, ignored: Collection[str]) -> list[str]:
     """Return the dotted names of a struct's fields at any depth. Vectors and images count as one column."""
     is_one_value = is_ml_vector_type(dtype) or is_spark_image_type(dtype) or is_file_struct_type(dtype)

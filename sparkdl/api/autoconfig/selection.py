@@ -7,9 +7,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import get_revision
-from sparkdl.data.spec import SCALING, SEGMENTATION
-from sparkdl.nn.zoo.families import get_image_side
+from sparkdl.data.spec import REPLACED_TASKS, SCALING, SEGMENTATION, TAGGING, DataSpec
+from sparkdl.defaults.columns import may_read_contents, may_trust_guesses
+from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, TASKS
 
@@ -36,7 +38,8 @@ class Selection(NamedTuple):
         reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
         modality: What the network reads if it is a pretrained model: "text", "image" or "chat".
         tagged: The column of lists whose steps the label classifies, if any.
-        may_be_module: Whether the network may be a PyTorch module, which reads lists of labels in its own way.
+        reads_label_lists: Whether a PyTorch module, the loss or `data.tags` decides what a list of labels means.
+        trusts_guesses: Whether the checks for look-alikes are skipped, as in the runs of release 0.7.0.
     """
 
     features: Sequence[str] = ()
@@ -52,7 +55,8 @@ class Selection(NamedTuple):
     reads_contents: bool = True
     modality: str = ""
     tagged: str | None = None
-    may_be_module: bool = False
+    reads_label_lists: bool = False
+    trusts_guesses: bool = False
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""
@@ -62,13 +66,33 @@ class Selection(NamedTuple):
             has_columns=bool(options.get("columns")),
             has_scaling=not options.keys().isdisjoint(SCALING),
             has_split=self.has_split or not options.keys().isdisjoint(SPLIT_KEYS),
+            reads_label_lists=self.reads_label_lists or bool(options.get("tags")),
         )
 
     def keep_to(self, checkpoint: Mapping[str, Any]) -> Selection:
         """Return a copy that repeats the choices of the release that wrote a checkpoint with these settings."""
         revision = get_revision(checkpoint)
         features = checkpoint.get("data.features") if revision < 2 else None
-        return self._replace(earlier_features=features, reads_contents=self.reads_contents and revision >= 3)
+        return self._replace(
+            earlier_features=features,
+            reads_contents=self.reads_contents and revision >= 3,
+            trusts_guesses=self.trusts_guesses or revision == 3,
+        )
+
+    def keep_to_version(self, spec: DataSpec) -> Selection:
+        """Return a copy that repeats the choices of the version of the defaults that `spec` names."""
+        return self._replace(
+            reads_contents=self.reads_contents and may_read_contents(spec),
+            trusts_guesses=self.trusts_guesses or may_trust_guesses(spec),
+        )
+
+    @property
+    def may_tag(self) -> bool:
+        """Whether a list of labels may select the task "tagging", although the user has not named that task."""
+        can_tag = self.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS) or bool(self.modality)
+        is_open = self.task in (None, "classification") and not self.reads_label_lists
+        # A program with its own task of that name is older than the built-in task.
+        return is_open and can_tag and TAGGING not in REPLACED_TASKS
 
     @property
     def declares_array(self) -> bool:

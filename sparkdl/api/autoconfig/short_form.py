@@ -34,7 +34,6 @@ from sparkdl.data import DataSpec
 from sparkdl.data.spec import GENERATION, REPLACED_TASKS, TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
-from sparkdl.defaults.columns import may_read_contents
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss
@@ -50,6 +49,7 @@ from sparkdl.tasks.registry import (
     find_named_task,
     is_fallback_loss,
     lacks_label,
+    takes_values,
 )
 
 log = logging.getLogger(__name__)
@@ -253,8 +253,10 @@ def _infer_call(
             f"{format_names(opened.rows.schema.names)}."
         )
     given = given.add_options(arguments)._replace(features=opened.features, task=task, network=network)
-    given = given._replace(reads_contents=given.reads_contents and may_read_contents(draft))
-    given = given._replace(may_be_module=network == OWN_NETWORK and not isinstance(net, Layer | list))
+    given = given.keep_to_version(draft)
+    may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
+    if may_be_module or takes_values(resolve_component("loss", loss)):
+        given = given._replace(reads_label_lists=True)
     with supervise(opened.rows):
         inferred, hints = infer_config(opened.rows, DataConfig(draft, opened.path), given, opened.door)
     chosen = inferred.spec_arguments

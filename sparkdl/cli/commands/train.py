@@ -45,9 +45,9 @@ from sparkdl.data.io.image_files import LABEL
 from sparkdl.data.spec import REPLACED_TASKS, SCALING, DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns
-from sparkdl.defaults.columns import may_read_contents
+from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
-from sparkdl.tasks.registry import choose_task
+from sparkdl.tasks.registry import choose_task, takes_values
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.config import Effort
 
@@ -162,7 +162,9 @@ def _describe_overrides(
     model = table.get("model", {})
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
     network = match_name(str(model.get("name", "")), NETWORKS) or None
-    given = given._replace(network=network, may_be_module="function" in model)
+    given = given._replace(network=network)
+    if "function" in model or takes_values(LOSSES.get(match_name(str(table.get("loss", {}).get("name")), LOSSES))):
+        given = given._replace(reads_label_lists=True)
     if str(keys.get("task")) in REPLACED_TASKS:
         given = given._replace(task=OWN_TASK)
     if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
@@ -170,7 +172,7 @@ def _describe_overrides(
     if not model.get("weights"):
         return given, None
     stored = read_stored_spec(str(model["weights"]))
-    return given._replace(reads_contents=stored is not None and may_read_contents(stored)), stored
+    return given._replace(reads_contents=False) if stored is None else given.keep_to_version(stored), stored
 
 
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:

@@ -126,15 +126,28 @@ def test_a_model_in_memory_keeps_its_built_in_task(forget_tasks, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("columns", "classes"),
-    [({"label": "y"}, ("up", "down")), ({"spec": sparkdl.DataSpec(["x"], "y")}, (1, 2))],
-    ids=["label", "spec"],
+    ("name", "network", "columns", "classes"),
+    [
+        ("tagging", "lstm_classifier", {"spec": sparkdl.DataSpec(["x"], "y")}, (1, 2)),
+        ("segmentation", "unet", {"spec": sparkdl.DataSpec(["x"], "y")}, (1, 2)),
+        ("segmentation", "unet", {"label": "y"}, ("up", "down")),
+    ],
 )
-@pytest.mark.parametrize(("name", "network"), [("tagging", "lstm_classifier"), ("segmentation", "unet")])
 def test_an_inferred_task_is_never_the_replacement(name, network, columns, classes, forget_tasks):
     register_task(type("Own", (Rating,), {"name": name}))
     with pytest.raises(ConfigError, match=f"needs the built-in task {name!r}"):
         sparkdl.fit(make_recordings(classes), network, **columns, epochs=1, workers=1)
+
+
+@pytest.mark.parametrize("network", [None, "lstm_classifier"])
+def test_a_program_with_its_own_tagging_task_still_reads_lists_as_sets_of_tags(network, forget_tasks, tmp_path):
+    register_task(type("Own", (Rating,), {"name": "tagging"}))
+    rows = make_recordings()
+    assert sparkdl.fit(rows, network, label="y", epochs=1, workers=1).targets == ("down", "up")
+    pq.write_table(rows, tmp_path / "rows.parquet")
+    paths = [f"--data={tmp_path / 'rows.parquet'}", f"--output={tmp_path / 'model'}"]
+    assert main(["train", *paths, "--label=y", "--set=training.epochs=1"]) == 0
+    assert sparkdl.load(tmp_path / "model").targets == ("down", "up")
 
 
 def test_the_command_line_trains_the_replacement_that_the_user_names(forget_tasks, tmp_path):

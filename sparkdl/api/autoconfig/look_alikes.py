@@ -1,0 +1,176 @@
+"""Second opinions on guesses that have look-alikes, such as padded amounts that resemble token ids.
+
+Where the evidence fits both readings, the plainer one wins: amounts, classes or a set of tags. A warning then names
+the setting for the other reading.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from dataclasses import replace
+from graphlib import CycleError, TopologicalSorter
+from itertools import chain, pairwise
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl.api.autoconfig.kinds import SHORT_LIST
+from sparkdl.api.autoconfig.lists import MAX_SPREAD, TOKEN_NAME
+from sparkdl.api.autoconfig.probes import probe_readings
+from sparkdl.api.autoconfig.profile import ColumnProfile
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.quantities import COMMON_CURRENCIES
+from sparkdl.data.text_labels import find_label_unit, split_tags
+
+log = logging.getLogger(__name__)
+
+Rows = Sequence[Sequence[Hashable]]
+
+MIN_GAIN = 1.5  # explained share of the label's variance that is no noise, times the square root of the rows
+DIRECTION_RATIO = 4  # of the recurring neighbors in the same order to those in the opposite order
+MIN_RECURRENCES = 20
+MIN_AGREEMENT = 0.9  # share of the recurring items that have the same tag again, in a lookup table
+MIN_CLASS_ROWS = 5  # per label, on average, from which a classifier can be learned
+MAX_ORDERED_CLASSES = 64  # all arrangements of four words
+MAX_CODES = 50  # that have neither one length nor consecutive numbers
+MAX_RANKS = 200  # consecutive numbers
+MONEY = re.compile(r"\d[.,'\s]\d\d")  # cents or thousands
+ROUND_PRICE = re.compile(r"[059]$")
+SCHEME_TAG = re.compile(r"O|[BI][-_].+")
+NOUN_TAGS = {"noun", "nn"}
+
+
+def review_integer_lists(
+    column: ColumnProfile, read_rows: Callable[[], tuple[pa.ChunkedArray, pa.ChunkedArray | None]], is_alone: bool
+) -> ColumnProfile:
+    """Return the profile with the reading that the evidence supports, if integer lists may be ids or amounts.
+
+    `read_rows` returns a sample of the lists and of their labels.
+    """
+    lists = column.lists
+    if lists is None or lists.depth > 1 or not lists.is_discrete or is_text(column.type.value_type):
+        return column
+    may_be_amounts = column.holds == "tokens" and is_alone and not lists.varies
+    is_long_array = column.holds == "array" and not is_alone and lists.longest > SHORT_LIST
+    if not (may_be_amounts or is_long_array or column.holds == "recording"):
+        return column
+    values, labels = read_rows()
+    rows = [[each for each in row or () if each not in (None, lists.padding)] for row in values.to_pylist()]
+    as_ids, as_amounts, count = probe_readings(rows, labels)
+    noise = MIN_GAIN / math.sqrt(count)
+    if as_ids > as_amounts + noise:
+        return replace(column, holds="tokens")
+    if not may_be_amounts:
+        return column
+    if as_amounts > as_ids + noise:
+        return replace(column, holds="array")
+    x = np.fromiter(chain(*rows), float)
+    # Ids fill their range, while amounts gather around a usual size.
+    is_spread = len(x) > 0 and x.std() > MAX_SPREAD * np.ptp(x)
+    if TOKEN_NAME.fullmatch(column.name) or have_word_order(rows) or (is_spread and as_amounts <= noise):
+        return column
+    log.warning(
+        'column %r is read as amounts. If it holds token ids, give it the kind "categories" in data.columns, with '
+        "length = %d and padding = %d",
+        column.name,
+        lists.longest,
+        lists.padding,
+    )
+    return replace(column, holds="array")
+
+
+def are_class_names(labels: Collection[str], count_rows: Callable[[], int]) -> bool:
+    """Return whether distinct labels that resemble prices or space-separated tags fit classes as well."""
+    return (_look_like_codes(labels) or _differ_by_order(labels)) and count_rows() >= MIN_CLASS_ROWS * len(labels)
+
+
+def _look_like_codes(labels: Collection[str]) -> bool:
+    """Return whether labels such as "SVC 101" have nothing of a price but the letters of a rare currency."""
+    unit = find_label_unit(pa.array(labels, pa.string()))
+    numbers = [label.strip().removeprefix(unit).strip() for label in labels if label.strip().startswith(unit)]
+    if not re.fullmatch("[A-Z]{3}", unit) or unit in COMMON_CURRENCIES or 2 * len(numbers) <= len(labels):
+        return False
+    if 2 * sum(bool(MONEY.search(number)) for number in numbers) > len(numbers):
+        return False
+    are_round = 2 * sum(bool(ROUND_PRICE.search(number)) for number in numbers) > len(numbers)
+    integers = {int(number) for number in numbers if number.isdecimal()}
+    are_ranks = 0 < len(integers) <= MAX_RANKS and max(integers) - min(integers) < len(integers)
+    return len(set(map(len, numbers))) == 1 or are_ranks or (len(numbers) <= MAX_CODES and not are_round)
+
+
+def _differ_by_order(labels: Collection[str]) -> bool:
+    """Return whether labels such as "blue green" and "green blue" would become equal as sets of words."""
+    lists = _split_words(labels)
+    # Tags in arbitrary order give far more arrangements than anyone would use as classes.
+    are_few = len(lists) <= MAX_ORDERED_CLASSES or max(map(len, lists)) <= 2
+    return are_few and len(set(map(frozenset, lists))) < len(lists)
+
+
+def warn_of_merged_labels(name: str, labels: Collection[str]) -> None:
+    """Warn if different labels are the same set of space-separated tags."""
+    first: dict[frozenset[str], str] = {}
+    for words in sorted(_split_words(labels)):
+        label = " ".join(words)
+        if (twin := first.setdefault(frozenset(words), label)) != label:
+            log.warning(
+                'column %r is read as sets of tags, so %r equals %r. If they differ, set the task "classification"',
+                name,
+                twin[:80],
+                label[:80],
+            )
+            return
+
+
+def _split_words(labels: Collection[str]) -> set[tuple[str, ...]]:
+    return {tuple(words) for label in labels if (words := split_tags(label, " "))}
+
+
+def are_attributes(items: Rows, tags: Rows) -> bool:
+    """Return whether each tag is a fixed attribute of its item, as the departments of a basket's products are.
+
+    The tags of words differ: they belong to a known scheme, they depend on the context, or the words form sentences.
+    """
+    rows = {(*map(str, row), "", *names): (row, names) for row, names in zip(items, tags, strict=True)}.values()
+    counts = Counter(str(tag) for _, names in rows for tag in names)
+    in_scheme = sum(count for tag, count in counts.items() if SCHEME_TAG.fullmatch(tag))
+    if 2 * in_scheme > counts.total() or not NOUN_TAGS.isdisjoint(map(str.lower, counts)):
+        return False
+    seen = defaultdict(list)
+    for row, names in rows:
+        for item, tag in zip(row, names, strict=False):
+            seen[item].append(tag)
+    agreements = [a == b for each in seen.values() for a, b in pairwise(each)]
+    if not agreements:  # measurements do not recur, but neither do the products of a large catalog
+        return not any(isinstance(item, float) for item in seen)
+    is_lookup = sum(agreements) >= MIN_AGREEMENT * len(agreements)
+    return is_lookup and not (have_word_order(items) and not _are_sorted(tags))
+
+
+def have_word_order(rows: Rows) -> bool:
+    """Return whether neighbors recur in one direction, as words do, without being sorted."""
+    neighbors = _count_neighbors(rows)
+    same = sum(count * (count - 1) for count in neighbors.values())
+    opposite = sum(count * neighbors[b, a] for (a, b), count in neighbors.items())
+    return same > DIRECTION_RATIO * opposite + MIN_RECURRENCES and not _are_sorted(rows)
+
+
+def _are_sorted(rows: Rows) -> bool:
+    """Return whether some order of all items agrees with every row."""
+    order = TopologicalSorter[Any]()
+    for a, b in _count_neighbors(rows):
+        order.add(b, a)
+    try:
+        order.prepare()
+    except CycleError:
+        return False
+    return True
+
+
+def _count_neighbors(rows: Iterable[Sequence[Hashable]]) -> Counter[tuple[Hashable, Hashable]]:
+    """Count the pairs of different adjacent items in the distinct rows."""
+    return Counter((a, b) for row in set(map(tuple, rows)) for a, b in pairwise(row) if a != b)
