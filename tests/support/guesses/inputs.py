@@ -1,0 +1,161 @@
+"""Generators of the inputs of the guesses. Each returns the data and the further arguments of `fit`."""
+
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+
+from tests.support.layouts import write_files, write_table
+from tests.support.pictures import encode
+
+ROWS = 300
+GRAMMAR = [
+    ("the", "a", "my", "every"),
+    ("old", "new", "red", "small", "quiet"),
+    ("cat", "bank", "river", "driver", "house", "train", "song", "child"),
+    ("sees", "finds", "follows", "likes", "leaves", "hears"),
+    ("today", "again", "slowly", "twice"),
+]
+ROLES = ("pointer", "quality", "thing", "action", "manner")
+VOCABULARY = [word for words in GRAMMAR for word in words]
+DEPARTMENTS = ("dairy", "produce", "bakery", "e-books", "frozen")
+
+
+def table(y=None, net=None, options=(), **columns):
+    """Describe a table. A column is a function of the generator, and the label `y` also gets the other columns."""
+
+    def make(rng):
+        values = {name: draw(rng) for name, draw in columns.items()}
+        values["y"] = rng.integers(0, 2, ROWS) if y is None else y(rng, **values)
+        rows = pa.table({name: each if isinstance(each, pa.Array) else list(each) for name, each in values.items()})
+        return rows, {"net": net, "label": "y", **dict(options)}
+
+    return make
+
+
+def noise(rng):
+    return rng.normal(size=ROWS)
+
+
+def draw(values):
+    """Describe a column in which each of the values occurs about equally often."""
+    values = list(values)
+    return lambda rng, **_: [values[i % len(values)] for i in rng.permutation(ROWS)]
+
+
+def labels(values, **options):
+    return table(draw(values), options=options, x=noise)
+
+
+def feature(values, name="x"):
+    return table(**{name: draw(values), "z": noise})
+
+
+def lists(make, shortest=4, longest=12):
+    """Describe a column of lists, each of which `make(rng, length)` returns."""
+    return lambda rng: [np.asarray(make(rng, n)).tolist() for n in rng.integers(shortest, longest + 1, ROWS)]
+
+
+def padded(column, value=0, at_start=False):
+    def make(rng):
+        rows = column(rng)
+        fills = [[value] * (max(map(len, rows)) - len(row)) for row in rows]
+        return [fill + row if at_start else row + fill for row, fill in zip(rows, fills, strict=True)]
+
+    return make
+
+
+def skewed(rng, n):
+    return rng.lognormal(3.5, 0.6, n).astype(int) + 1
+
+
+def even(rng, n):
+    return rng.integers(1, 100, n)
+
+
+def wave(rng, n):
+    return (60 + 25 * np.sin(rng.uniform(0, 7) + np.arange(n) / 3)).astype(int)
+
+
+def draw_roles(rng):
+    """Return the parts of a sentence, as indices of GRAMMAR."""
+    return [0, *[1] * rng.integers(2), 2, 3, 0, *[1] * rng.integers(2), 2, *[4] * rng.integers(2)]
+
+
+def sentences(rng):
+    return [[str(rng.choice(GRAMMAR[role])) for role in draw_roles(rng)] for _ in range(ROWS)]
+
+
+def tokenize(rng):
+    """Return the ids of sentences. As in a real vocabulary, most are small and a few are far larger."""
+    ids = {word: 1996 + 3 * i for i, word in enumerate(VOCABULARY)} | {"twice": 27_000}
+    return [[ids[word] for word in words] for words in sentences(rng)]
+
+
+def tag_words(names):
+    tags = {word: names[role] for role, words in enumerate(GRAMMAR) for word in words}
+    return lambda rng, x, **_: [[tags[word] for word in words] for words in x]
+
+
+def shuffle_words(rng):
+    return [rng.permutation(words).tolist() for words in sentences(rng)]
+
+
+def baskets(name="item {}".format, catalog=60, key=None):
+    """Describe lists of products. `key` sorts their numbers."""
+
+    def make(rng, n):
+        numbers = rng.choice(catalog, n, replace=False).tolist()
+        return list(map(name, sorted(numbers, key=key) if key else numbers))
+
+    return lists(make, 3, 8)
+
+
+def departments(rng, x, **_):
+    return [[DEPARTMENTS[int(str(item).split()[-1]) % len(DEPARTMENTS)] for item in items] for items in x]
+
+
+def add_up(rng, x):
+    return [sum(row[-4:]) + rng.normal() for row in x]
+
+
+def contains(*values):
+    return lambda rng, x, **_: [not {*values}.isdisjoint(row) for row in x]
+
+
+def pictures(rng, count=24):
+    return [encode(each) for each in rng.integers(0, 2, (count, 8, 8), np.uint8)]
+
+
+def vectors(size, stored):
+    """Describe sparse vectors as Spark ML stores them."""
+    fields = {"type": pa.int8(), "size": pa.int32(), "indices": pa.list_(pa.int32()), "values": pa.list_(pa.float64())}
+
+    def make(rng):
+        indices = (sorted(rng.choice(size, stored, replace=False).tolist()) for _ in range(ROWS))
+        rows = [{"type": 0, "size": size, "indices": each, "values": [1.0] * stored} for each in indices]
+        return pa.array(rows, pa.struct(fields))
+
+    return make
+
+
+def folder(patterns, **options):
+    return lambda rng: (write_files(Path("data"), patterns), options)
+
+
+def beside_images(label, **columns):
+    """Describe a CSV file of 24 rows beside the files images/0.png to images/23.png."""
+
+    def make(rng):
+        write_files(Path("data"), " ".join(f"images/{i}.png" for i in range(24)))
+        return write_table(Path("data/rows.csv"), **columns), {"label": label}
+
+    return make
+
+
+def text_tables(rng):
+    Path("data").mkdir()
+    for name in "abc":
+        pd.DataFrame({"x": noise(rng), "y": noise(rng) > 0}).to_csv(f"data/{name}.txt", index=False)
+    return "data", {"label": "y"}
