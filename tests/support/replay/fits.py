@@ -136,6 +136,7 @@ TASKS = {
     "reconstruction": table(MLP, ["x", "z"], None, "reconstruction", spec={"task": "autoencoder"}),
     "segmentation": images({"name": "unet", "filters": [4, 8]}, ["pixels"], "mask", "segmentation"),
     "tagging": mixed(BERT, ["words"], "word_tags", "tagging"),
+    "tagged_pieces": mixed(BERT, ["long_words"], "word_tags", "tagging"),
     "generation": mixed({"name": str(PRETRAINED / "llama"), "max_new_tokens": 4}, ["note"], "reply", "generation"),
     "tagged_steps": mixed({"name": "lstm_classifier", "units": 8}, ["series"], "step_classes", "tagging"),
     "text_pairs": mixed(
@@ -205,6 +206,7 @@ SHORT_CALLS = {
     "arrays": Fit(rows.make_arrays, {"epochs": 2}, ("classification",)),
     "text": Fit(rows.make_mixed_table, {"label": "flag", "features": ["note"], "epochs": 2}, ("text",)),
     "image_folders": Fit(rows.write_image_folders, {"net": CNN, "label": "label", "epochs": 2}, ("cnn",)),
+    "split_folders": Fit(rows.write_split_folders, {"net": CNN, "epochs": 2}, ("cnn",)),
 }
 MLPS = ("ids_in_an_mlp", "versions_in_an_mlp")
 DEFAULTS = {
@@ -277,10 +279,12 @@ def predict(model, data, spec):
 
 
 def hash_result(fit):
-    """Run a fit, and return the digests of its weights and of its predictions."""
+    """Run a fit, and return the digests of its weights, its predictions and its validation losses."""
     data = fit.make_rows()
     model = train(fit, data)
     parts = {"weights": model.params.tobytes(), "predictions": predict(model, data, fit.options.get("spec"))}
+    # The validation rows change the weights only if they select another epoch.
+    parts["validation losses"] = repr([epoch.get("val_loss") for epoch in model.history]).encode()
     return {name: hashlib.sha256(content).hexdigest()[:16] for name, content in parts.items()}
 
 

@@ -10,6 +10,8 @@ from tests.support.pictures import draw_squares, encode
 
 ROWS = 211
 WORDS = np.array(["my", "card", "the", "fee", "good", "how", "bad", "wrong", "is"])
+# Words that the tiny BERT splits into several tokens, so that a tag must find its word's first token.
+PIECES = {"card": "cards", "fee": "fee's", "good": "goodish"}
 
 
 def make_table(count=ROWS):
@@ -42,6 +44,7 @@ def make_mixed_table(count=ROWS):
         note=list(map(" ".join, words)),
         reply=[" ".join(each[::-1]) for each in words],
         words=words,
+        long_words=[[PIECES.get(word, word) for word in each] for each in words],
         word_tags=[[("O", "B-A", "I-A")[len(word) % 3] for word in each] for each in words],
         step_classes=[[len(word) % 2 for word in each] for each in words],
         tags=[["big"] * (abs(x) > 0.7) + ["up"] * (x > 0) for x in rows["x"].tolist()],
@@ -92,6 +95,15 @@ def write_image_folders():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(row["png"])
     return "photos"
+
+
+def write_split_folders():
+    """Write class folders in three splits below the working directory, and return the path."""
+    for i, row in make_images().iterrows():
+        path = Path("splits", ("train", "train", "train", "val", "test")[i % 5], "ab"[row["class"]], f"{i}.png")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(row["png"])
+    return "splits"
 
 
 def write_csv():

@@ -16,6 +16,7 @@ from sparkdl.storage.records import encode_checksummed_json
 from tests.support.defaults import patch_default
 from tests.support.guesses.choices import describe_choices
 from tests.support.guesses.rules import INPUTS
+from tests.support.layouts import write_files
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -63,8 +64,13 @@ def test_tags_in_any_order_are_merged_with_a_warning(caplog):
     assert 'set the task "classification"' in caplog.text
 
 
-def test_the_validation_split_of_a_folder_is_not_its_test_split():
+def test_the_validation_split_of_a_folder_is_not_its_test_split(tmp_path, monkeypatch):
     assert describe_choices("splits: three").endswith("rows 12+6")
+    monkeypatch.setattr("sparkdl.cli._engine.get_active_session", lambda: None)
+    folder = write_files(tmp_path / "pets", "{train,val,test}/{a,b}/#.png")
+    assert main(["init", f"--data={folder}", f"--output={tmp_path}/pets.toml"]) == 0
+    data = sparkdl.config.load(tmp_path / "pets.toml").data
+    assert (data.valid, data.test) == (f"{folder}/val", f"{folder}/test")
 
 
 def test_copies_of_rows_and_the_lengths_of_lists_are_no_evidence():
