@@ -17,6 +17,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import DataError
 from sparkdl.pretrained._extra import import_optional_module
+from sparkdl.versions import check_jinja_sandbox
 
 MARK = "\ue000answer\ue000"  # of private-use characters, which no chat contains
 Message = Mapping[str, str]  # with the keys "role" and "content"
@@ -91,6 +92,7 @@ class ChatFormat:
         return list(load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
 
     def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
+        check_jinja_sandbox()
         options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
         try:
             return str(_compile_template(self.template).render(messages=list(messages), **options))

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from sparkdl.errors import DataError
+from sparkdl.errors import DataError, MissingDependencyError
 from sparkdl.pretrained._chat_config import build_chat_format, read_chat_files
 from sparkdl.pretrained.chat import ChatFormat
 from sparkdl.pretrained.source import ModelSource
@@ -67,6 +67,16 @@ def test_an_export_reads_the_tokens_of_the_fit(tmp_path):
     )
     assert batch["input_ids"] == build_chat_format(definition, configs).encode_prompt(messages)
     assert list(batch) == ["input_ids", "attention_mask"]
+
+
+@pytest.mark.parametrize("version", ["3.1.5", "2.11.10", "3.1"])
+def test_an_older_jinja_renders_no_template(chats, version, monkeypatch):
+    expected = chats.encode_prompt(make_chat("Why?"))
+    monkeypatch.setattr("jinja2.__version__", version)
+    with pytest.raises(MissingDependencyError, match=rf"Jinja 3\.1\.6 .* {version}\."):
+        chats.encode_prompt(make_chat("Why?"))
+    monkeypatch.setattr("jinja2.__version__", "3.1.10.dev0")
+    assert chats.encode_prompt(make_chat("Why?")) == expected
 
 
 def test_a_template_cannot_reach_python_objects(chats):
