@@ -552,7 +552,8 @@ class TrainedModel:
             column: Name of the column. It is optional if only one column has an encoder.
 
         Returns:
-            The encoder, without the model's head. LoRA adapters are merged into its weights.
+            The encoder, without the model's head. LoRA adapters are merged into its weights. After `quantized`, a
+            frozen encoder has its exact weights until the model is saved and loaded. Int8 weights cause a warning.
 
         Raises:
             ConfigError: If the column has no pretrained encoder.
@@ -560,6 +561,8 @@ class TrainedModel:
         if self.data.spec.has_answers:
             raise ConfigError("A language model has no encoder. To export the model, call save_pretrained.")
         encoder = embeddings.get_encoder(self._scorer, column)
+        if encoder.is_quantized:
+            log.warning("the encoder's weights are rounded to int8. For exact ones, use the model before quantized()")
         if encoder.head:
             log.warning("the encoder lacks the head that predicts %r. save_pretrained keeps it", self.data.spec.label)
         return encoder.remove_head()

@@ -88,6 +88,8 @@ class Encoder:
     precision: Precision = field(default="float32", kw_only=True, repr=False)
     head: str = field(default="", kw_only=True, repr=False)
     output_layer: heads.OutputLayer | None = field(default=None, kw_only=True, repr=False)
+    # The original of a quantized model's frozen encoder. It is neither saved nor sent to executors.
+    _exact: Encoder | None = field(default=None, kw_only=True, repr=False)
 
     @property
     def modality(self) -> Literal["text", "image", "chat"]:
@@ -152,7 +154,8 @@ class Encoder:
         return replace(self.net, body=body), {"body": weights}
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in ("_packed_weights", "_network")}
+        local = ("_packed_weights", "_network", "_exact")
+        return {name: value for name, value in vars(self).items() if name not in local}
 
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
@@ -243,6 +246,13 @@ class Encoder:
             processor = replace(processor, draft=True)
         return replace(self, weights={**self.weights, **matrices}, processor=processor)
 
+    def unquantized(self) -> Encoder:
+        """Return the encoder as it was before its model was quantized, or else this encoder.
+
+        :meta private:
+        """
+        return self if self._exact is None else replace(self._exact, precision=self.precision)
+
     def with_weights(self, weights: Mapping[str, Array]) -> Encoder:
         """Replace the weights with fine-tuned ones.
 
@@ -252,7 +262,7 @@ class Encoder:
         Returns:
             A new encoder.
         """
-        return replace(self, weights=merge_lora_adapters(weights))
+        return replace(self, weights=merge_lora_adapters(weights), _exact=None)
 
     def without_weights(self) -> Encoder:
         """Return a copy of the encoder without its weights, which can only preprocess texts or images.
@@ -391,7 +401,10 @@ class Encoder:
         return self.weights
 
     def _dequantize_weights(self) -> dict[str, Array]:
-        return {name: np.asarray(value) for name, value in self._require_weights().items()}
+        encoder = self.unquantized()
+        if encoder.is_quantized:
+            log.warning("%s is exported with weights rounded to int8. For exact ones, export the original", self.name)
+        return {name: np.asarray(value) for name, value in encoder._require_weights().items()}
 
 
 def publish_model(path: str, contents: Mapping[str, bytes], overwrite: bool) -> None:

@@ -76,7 +76,7 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
     if column is None or column not in encoders:
         raise ConfigError(f"column must be one of the columns with an encoder, {list(encoders)}; got {column!r}.")
     if encoders[column].weights:
-        return encoders[column]
+        return encoders[column].unquantized()
     prefix, _ = find_column_encoders(model.net, scorer.data.shape)[column]
     weights = select_and_strip_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
     return encoders[column].with_weights(weights).with_named_prompts(scorer._task.name_prompts(scorer.data))

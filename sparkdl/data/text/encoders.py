@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
@@ -29,6 +31,10 @@ MODEL_INPUTS = {
 }
 
 
+class EncoderLoadError(ConfigError):
+    """The files of a column's pretrained model are missing or unusable."""
+
+
 def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     """Return the features that use a pretrained encoder, in input order."""
     features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
@@ -39,10 +45,10 @@ def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> 
     """Return the spec with the task "generation" if `name` is a language model, and the spec names no other task."""
     from sparkdl.pretrained.loading import read_architecture
 
-    has_task = spec.task_name or spec.declares_classification or spec.target == "values"
-    if has_task or any(kind.head for kind in select_pretrained(spec.columns).values()):
+    stored = next((kind for kind in select_pretrained(spec.columns).values() if kind.head), None)
+    if spec.task_name or spec.declares_classification or (spec.target == "values" and stored is None):
         return spec
-    if read_architecture(name, options.get("revision") or "").modality != "chat":
+    if (stored or read_architecture(name, options.get("revision") or "")).modality != "chat":
         return spec
     require_built_in_task(GENERATION)
     return replace(spec, task=GENERATION)
@@ -123,8 +129,9 @@ def set_encoder_precision(info: DataInfo, precision: Precision) -> DataInfo:
 
 def quantize_frozen_encoders(info: DataInfo) -> DataInfo:
     """Return the dataset description with int8 weights in the encoders that are not part of the network."""
-    frozen = (feature for feature in list_pretrained_features(info) if feature.kind.is_frozen)
-    return _attach_pretrained_encoders(info, {f.column.name: f.kind.get_encoder().quantized() for f in frozen})
+    frozen = {f.column.name: f.kind.get_encoder() for f in list_pretrained_features(info) if f.kind.is_frozen}
+    quantized = {name: replace(each.quantized(), _exact=each.unquantized()) for name, each in frozen.items()}
+    return _attach_pretrained_encoders(info, quantized)
 
 
 def set_generation_options(info: DataInfo, options: Mapping[str, Any]) -> DataInfo:
@@ -171,6 +178,12 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
     return _attach_pretrained_encoders(info, encoders)
 
 
+def find_model_type(name: str, tensors: Mapping[str, Array]) -> str:
+    """Return the `model_type` of the pretrained model `name` in the output of `encoders_to_tensors`, or else ""."""
+    records = (json.loads(value.tobytes()) for key, value in tensors.items() if re.fullmatch(r"\d+/description", key))
+    return next((record["configs"]["config.json"]["model_type"] for record in records if record["name"] == name), "")
+
+
 def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
     """Return the dataset description without the original weights of its fine-tuned pretrained encoders.
 
@@ -199,8 +212,11 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
     from sparkdl.pretrained.loading import load_from_source
     from sparkdl.pretrained.source import ModelSource
 
-    source = ModelSource(column_kind.encoder, revision or None, _is_legacy=is_legacy)
-    encoder = load_from_source(source, **column_kind._get_load_options())
+    try:
+        source = ModelSource(column_kind.encoder, revision or None, _is_legacy=is_legacy)
+        encoder = load_from_source(source, **column_kind._get_load_options())
+    except ConfigError as e:
+        raise EncoderLoadError(str(e)) from e
     if encoder.modality != (expected := column_kind.modality):
         raise ConfigError(
             f'Column {column!r} has the kind "{expected}", but {column_kind.encoder} encodes {encoder.modality} '

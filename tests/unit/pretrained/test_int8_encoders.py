@@ -2,6 +2,8 @@
 
 import io
 import logging
+import pickle
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -14,7 +16,7 @@ from sparkdl import nn, pretrained
 from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained import ImageProcessor
-from tests.support.pretrained import make_images
+from tests.support.pretrained import GOLDEN, TEXTS, make_images
 
 ROWS = pd.DataFrame({"image": make_images() * 8, "label": list("abc") * 8})
 
@@ -107,3 +109,27 @@ def test_spark_scores_in_int8_and_a_long_job_suggests_it_once(spark, folder, cap
         model.transform(many)
     assert caplog.text.count("model.quantized()") == has_int8_kernel("float32")
     np.testing.assert_allclose(scored, small.predict(ROWS[:3]), atol=1e-5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["image", "text"])
+def test_a_quantized_model_gives_its_exact_frozen_encoder_or_warns(folder, kind, tmp_path, caplog):
+    values = make_images()
+    if kind == "text":
+        hf = pytest.importorskip("transformers")
+        folder = shutil.copytree(GOLDEN / "bert", tmp_path / "bert")
+        hf.BertModel(hf.BertConfig.from_pretrained(folder, hidden_size=64)).save_pretrained(folder)
+        values = TEXTS[:3]
+    spec = {"features": ["x"], "label": "label", "columns": {"x": {"kind": kind, "encoder": str(folder)}}}
+    small = sparkdl.fit(ROWS.assign(x=values * 8), "tabular", spec, epochs=1, workers=1).quantized().quantized()
+    assert small.data.encoders["x"].is_quantized
+    small.get_encoder().export(tmp_path / "exact")
+    small.data.encoders["x"].export(tmp_path / "column")
+    for encoder in (small.get_encoder(), pretrained.load(tmp_path / "exact"), pretrained.load(tmp_path / "column")):
+        np.testing.assert_allclose(encoder.encode(values), pretrained.load(folder).encode(values), atol=1e-6)
+    assert "rounded" not in caplog.text
+    small.save(tmp_path / "int8")
+    for copy in (sparkdl.load(tmp_path / "int8"), pickle.loads(pickle.dumps(small))):
+        caplog.clear()
+        copy.get_encoder().export(tmp_path / "rounded", overwrite=True)
+        assert caplog.text.count("rounded to int8") == 2
