@@ -29,6 +29,20 @@ class OverridableDefaultFloat(float):
     """A float that is a default, and not a value that the user has set."""
 
 
+class PretrainedName(str):
+    """The name of a pretrained model, with the `model_type` that a stored copy has. Its files need not exist."""
+
+    model_type: str
+
+    def __new__(cls, name: str, model_type: str = "") -> Any:
+        self = super().__new__(cls, name)
+        self.model_type = model_type
+        return self
+
+    def __str__(self) -> str:
+        return self
+
+
 class OverridableDefaultStr(str):
     """A string that is a default, and not a value that the user has set."""
 

@@ -18,7 +18,7 @@ from sparkdl.comm.gossip import TOPOLOGIES, Topology
 from sparkdl.config.search_space import parse_search_space, serialize_search_space
 from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
-from sparkdl.fields import PATH
+from sparkdl.fields import PATH, PretrainedName
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
@@ -60,7 +60,13 @@ def names_pretrained_model(name: str | None) -> bool:
     """Return whether a network's name is a folder or a model on the Hub, and no zoo name or its misspelling."""
     if name is None or match_name(name, NETWORKS) in NETWORKS:
         return False
-    return "/" in name or os.path.isdir(name) or ("-" in name and suggest_name(name, NETWORKS, cutoff=0.7) is None)
+    is_known = isinstance(name, PretrainedName) or "/" in name or os.path.isdir(name)
+    return is_known or ("-" in name and not resembles_network(name))
+
+
+def resembles_network(name: str) -> bool:
+    """Return whether a name is that of a built-in network, or a misspelling of one."""
+    return match_name(name, NETWORKS) in NETWORKS or suggest_name(name, NETWORKS, cutoff=0.7) is not None
 
 
 def describe_pretrained(

@@ -23,12 +23,12 @@ from sparkdl.codec import (
 )
 from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
-from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network
+from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
 from sparkdl.data.spec import REPLACEABLE_TASKS
 from sparkdl.errors import ConfigError
-from sparkdl.fields import PATH
+from sparkdl.fields import PATH, PretrainedName
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
 from sparkdl.train import Training
@@ -166,7 +166,8 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     if isinstance(name, str) and (name not in TASKS or name in REPLACEABLE_TASKS):
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
-    config = SCHEMA.build_dataclass(Config, add_implied_keys(_add_network_task(table), where), where)
+    completed = add_implied_keys(_add_network_task(_allow_stored_name(table)), where)
+    config = SCHEMA.build_dataclass(Config, completed, where)
     check_history_config(config)
     task = choose_task(config.data.spec, config.loss if "loss" in table else None)
     if "loss" not in table and task.network is None and "task" in table["data"]:
@@ -176,6 +177,16 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     )
     object.__setattr__(config, "given", frozenset([*table, *keys]))
     return config
+
+
+def _allow_stored_name(table: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Accept an unknown `model.name` if a stored model may have been made from a deleted folder of that name."""
+    model = table.get("model")
+    model = model if isinstance(model, Mapping) else {"name": model}
+    name = model.get("name")
+    if not isinstance(name, str) or not ("registry" in table or "weights" in model) or resembles_network(name):
+        return table
+    return {**table, "model": {**model, "name": PretrainedName(name)}}
 
 
 def _add_network_task(table: Mapping[str, Any]) -> Mapping[str, Any]:

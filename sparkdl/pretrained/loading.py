@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.fields import PretrainedName
 from sparkdl.limits import format_bytes
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
@@ -89,7 +90,9 @@ def read_model_config(name: str, revision: str = "") -> dict[str, Any]:
 
 
 def read_architecture(name: str, revision: str = "") -> Architecture:
-    """Return the family of a model. The Hub is asked once per process."""
+    """Return the family of a model. The Hub is asked once per process, and never for a stored model."""
+    if isinstance(name, PretrainedName) and name.model_type:
+        return FAMILIES[name.model_type]
     read = read_model_config if os.path.isdir(name) else _read_cached_config
     return FAMILIES[read(name, revision)["model_type"]]
 

@@ -20,6 +20,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
+from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.errors import ConfigError
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
@@ -191,7 +192,12 @@ class AdaptiveTrainer:
         if reason is None:
             refit = replace(state.refit, wait=max(0, state.refit.wait - 1))
             return replace(updated, state=replace(updated.state, refit=refit))
-        refitted = self._refit(selection, state, reason, stale)
+        postponed = replace(updated, state=replace(updated.state, refit=state.refit.postpone()))
+        try:
+            refitted = self._refit(selection, state, reason, stale)
+        except EncoderLoadError as e:
+            log.warning("Keeping the updated model. A fit from scratch is due (%s), but fails: %s", reason, e.__cause__)
+            return postponed
         found = self.measure_recalls(selection, refitted.model, new)
         if _count_hits(found) < KEPT_RECALL * _count_hits(recalls):
             objection = "it finds fewer rows of a new class"
@@ -200,7 +206,7 @@ class AdaptiveTrainer:
         if not objection:
             return refitted
         log.info("keeping the updated model instead of the one from scratch: %s", objection)
-        return replace(updated, state=replace(updated.state, refit=state.refit.postpone()))
+        return postponed
 
     def _find_objection(self, selection: Selection, model: TrainedModel, other: TrainedModel) -> str:
         """Describe the comparison on the held-out rows, but only if `model` is probably worse than `other`."""

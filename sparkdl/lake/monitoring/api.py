@@ -9,6 +9,7 @@ from dataclasses import replace
 from pyspark.sql import SparkSession
 
 from sparkdl.api import load as load_model
+from sparkdl.api.training.base_models import recall_base_model
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.retraining import MonitorConfig
 from sparkdl.credentials import redact
@@ -58,6 +59,7 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
     registry = Registry.at(config.registry.path, config.registry.name)
     status = registry.read_status()
     production = status.production or registry.require_production_version()
+    config = recall_base_model(config, production.model_path)
     model = load_model(production.model_path)
     task = get_task(model.data, model.model.loss)
     name = str(redact(config.monitor.path or config.monitor.table))

@@ -1,0 +1,57 @@
+"""A stored model stands in for the pretrained model that it was made from, whose files may be gone."""
+
+from __future__ import annotations
+
+import copy
+import os
+import posixpath
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.model import TrainedModel
+from sparkdl.codec import ConfigLocation
+from sparkdl.config import Config
+from sparkdl.config.choices import NETWORKS, names_pretrained_model
+from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
+from sparkdl.fields import PretrainedName
+from sparkdl.storage.records import read_checksummed_json
+from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders
+
+
+def recall_name(name: Any, weights: Any) -> Any:
+    """Return a network's name with its architecture, if the model in `weights` has the pretrained model of that name.
+
+    Raises:
+        ConfigError: If only a stored model could have explained the name, and this one does not.
+    """
+    if not isinstance(name, str) or name in NETWORKS or getattr(name, "model_type", ""):
+        return name
+    if model_type := find_model_type(name, _read_encoders(weights)):
+        return PretrainedName(name, model_type)
+    if isinstance(name, PretrainedName) and not names_pretrained_model(str.__str__(name)):
+        raise ConfigLocation("configuration", "model.name").build_choice_error(NETWORKS, name)
+    return name
+
+
+def recall_base_model(config: Config, weights: str | None = None) -> Config:
+    """Apply `recall_name` to a configuration. `weights` defaults to its `model.weights`."""
+    name = recall_name(config.model.name, weights or config.model.weights)
+    recalled = copy.copy(config)  # unlike `replace`, this keeps the record of which keys the user has set
+    object.__setattr__(recalled, "model", replace(config.model, name=name))
+    return recalled
+
+
+def _read_encoders(weights: Any) -> dict[str, Any]:
+    """Return the serialized encoders of a model in any form. A fit reports an unreadable one when it reads the rest."""
+    if isinstance(weights, TrainedModel):
+        return encoders_to_tensors(weights.data)
+    if isinstance(weights, SavedWeights):
+        return weights.encoders or {}
+    with suppress(OSError, KeyError, TypeError, ValueError):
+        if weights is not None:
+            path = resolve_read_path(os.fspath(weights))
+            files = resolve_filesystem(path)
+            return read_pretrained_encoders(files, path, read_checksummed_json(files, posixpath.join(path, MODEL)))
+    return {}
