@@ -11,10 +11,10 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sparkdl._compat import upgrade_keys
 from sparkdl._text import format_table
 from sparkdl.cli.command import add_verbose_option, start_session
 from sparkdl.config import load
+from sparkdl.config.stored import complete_stored_config
 from sparkdl.credentials import is_masked, redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.formatting import format_number
@@ -222,7 +222,7 @@ def _flatten_metadata(version: Version) -> dict[str, Any]:
     # Two versions are checked on different partitions, so each of these entries would differ.
     results["evaluation"] = {key: value for key, value in about["evaluation"].items() if key != "partitions"}
     settings = {name: section for name, section in about["config"].items() if name != "omitted"}
-    settings = upgrade_keys(settings, warn=False)
+    settings = complete_stored_config(settings)
     return dict([*_flatten_to_dotted_keys("", settings), *_flatten_to_dotted_keys("run", results)])
 
 

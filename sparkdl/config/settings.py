@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
@@ -14,7 +15,7 @@ import numpy as np
 from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ClassRegistry, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
-from sparkdl.config._omitted import flatten_omissions
+from sparkdl.config._omitted import OMITTED, flatten_omissions
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.nn import Layer, encode
@@ -114,6 +115,8 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
     overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:
         before, after = old.get(key), new.get(key)
+        if key.rpartition(".")[2] == OMITTED and before is not None and after is not None:
+            after = _drop_newer_fields(key, after, before, old)
         if before == after or any(
             key.startswith(f"{object_}.") for object_ in map(_get_parent_of_class_selector_key, messages)
         ):
@@ -129,6 +132,13 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
         if len(lines) <= MAX_DIFFERENCES
         else [*lines[:MAX_DIFFERENCES], f"and {len(lines) - MAX_DIFFERENCES} more"]
     )
+
+
+def _drop_newer_fields(key: str, omitted: list[str], before: list[str], old: Mapping[str, Any]) -> list[str]:
+    """Return the list of omitted fields at `key` without those that the settings `old` do not know."""
+    sections = re.escape(key.rpartition(".")[0]) or "data|training"
+    known = {match[1] for each in old if (match := re.match(rf"(?:{sections})\.(\w+)", each))}
+    return [name for name in omitted if name in known or name in before]
 
 
 def _get_parent_of_class_selector_key(key: str) -> str:

@@ -6,12 +6,14 @@ import hashlib
 import json
 import logging
 import posixpath
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.config.settings import describe_hyperparameter_changes
 from sparkdl.storage.tensors import from_safetensors, read_metadata, to_safetensors
 from sparkdl.train import CheckpointManager
 
@@ -42,7 +44,7 @@ class NetworkFiles:
     """
 
     checkpoints: CheckpointManager
-    run: object
+    run: Sequence[Any]
     is_resumed: bool
 
     def read(self, number: int, job: object) -> TrainedNetwork | None:
@@ -53,9 +55,12 @@ class NetworkFiles:
             data = self.checkpoints.files.read_bytes(self._locate(number))
             tensors = from_safetensors(data)
             network = TrainedNetwork(tensors["params"], int(tensors["epoch"].item()), 0)
+            metadata = read_metadata(data)
+            run = json.loads(metadata.get("run", "null")) or self.run  # releases up to 0.7.0 stored only the digest
         except (OSError, KeyError, ValueError):
             return None
-        return network if read_metadata(data).get("digest") == self._compute_digest(job, network) else None
+        is_intact = metadata.get("digest") == _compute_digest(run, job, network)
+        return network if is_intact and not any(map(_differs, run, self.run)) else None
 
     def write(self, number: int, job: object, network: TrainedNetwork) -> None:
         """Store the network of a job. As with a checkpoint, a failure is only logged."""
@@ -63,7 +68,8 @@ class NetworkFiles:
         if lock is not None and lock.lost:
             return
         tensors = {"params": network.params, "epoch": np.array([network.epoch])}
-        data = to_safetensors(tensors, metadata={"digest": self._compute_digest(job, network)})
+        metadata = {"digest": _compute_digest(self.run, job, network), "run": json.dumps(self.run)}
+        data = to_safetensors(tensors, metadata=metadata)
         try:
             self.checkpoints.files.write_bytes(self._locate(number), data)
         except OSError as e:
@@ -72,6 +78,12 @@ class NetworkFiles:
     def _locate(self, number: int) -> str:
         return posixpath.join(self.checkpoints.folder, "networks", f"{number:02d}.safetensors")
 
-    def _compute_digest(self, job: object, network: TrainedNetwork) -> str:
-        description = json.dumps([self.run, job, network.epoch], sort_keys=True)
-        return hashlib.sha256(description.encode() + network.params.tobytes()).hexdigest()
+
+def _compute_digest(run: object, job: object, network: TrainedNetwork) -> str:
+    description = json.dumps([run, job, network.epoch], sort_keys=True)
+    return hashlib.sha256(description.encode() + network.params.tobytes()).hexdigest()
+
+
+def _differs(stored: Any, now: Any) -> bool:
+    """Compare a part of a run's description. As in a checkpoint, a key that a later release has added is no change."""
+    return bool(describe_hyperparameter_changes(stored, now) if isinstance(now, dict) else stored != now)

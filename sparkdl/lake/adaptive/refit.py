@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.api import TrainedModel
-from sparkdl.config import Config, to_dict
-from sparkdl.credentials import redact
+from sparkdl.config import Config
+from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.defaults import networks
 from sparkdl.defaults.resolved import Setting
 from sparkdl.lake.registry.store import Version
 from sparkdl.lake.run.warm_start import has_architecture_changed, has_effort_changed
 from sparkdl.lake.validation.distribution import NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
-from sparkdl.storage.records import stringify_non_finite
 from sparkdl.train import FitSpec
 
 GROWTH = 2.0  # of the history; the cost of all refits is then twice that of the last
@@ -34,14 +32,13 @@ ENCODING_KEYS = (
 
 def has_model_changed(config: Config, version: Version) -> bool:
     """Return whether the network, effort, loss, features or their encoding differ from those of `version`."""
-    before = version.about["config"]
-    now = json.loads(json.dumps(stringify_non_finite(redact(to_dict(config)))))  # as the registry stores it
-    encoding = {"pad": False} | before["data"]  # which releases up to 0.5.0 lack
+    before = complete_stored_config(version.about["config"])
+    now = to_stored_form(config)
     return (
         has_architecture_changed(config, version)
         or has_effort_changed(config, version)
         or before.get("loss") != now.get("loss")
-        or any(encoding.get(key) != now["data"].get(key) for key in ENCODING_KEYS)
+        or any(before["data"].get(key) != now["data"].get(key) for key in ENCODING_KEYS)
     )
 
 

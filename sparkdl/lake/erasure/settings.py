@@ -9,12 +9,12 @@ from typing import Any
 
 from sparkdl._compat import upgrade_keys
 from sparkdl._text import format_suggestion
+from sparkdl.api.training.base_models import recall_base_model
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.config.choices import allow_model_function_import
-from sparkdl.credentials import redact
+from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry.version import Version
-from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks.registry import HISTORY_TASKS
 
 OMITTED = "omitted"  # the section of `to_dict` that lists the keys which the user left unset
@@ -39,8 +39,9 @@ def restore_config(config: Config, production: Version, use_current: Collection[
     """
     current = {*CURRENT, *map(_normalize_key, use_current)}
     table = to_dict(config)
-    now = json.loads(json.dumps(stringify_non_finite(redact(table))))  # as the registry stores it
-    stored = upgrade_keys(production.about["config"], warn=False)
+    now = to_stored_form(config)
+    written = upgrade_keys(production.about["config"], warn=False)
+    stored = complete_stored_config(written)
     known = {*CURRENT, *(f"{section}.{key}" for each in (stored, now) for section in each for key in each[section])}
     notes = [f"Ignore {key}, which neither configuration sets." for key in sorted(current - known) if "." in key]
     is_changed = False
@@ -49,7 +50,7 @@ def restore_config(config: Config, production: Version, use_current: Collection[
         old = stored.get(section, {}).get(key)
         new = now.get(section, {}).get(key)
         if names & {*RESTORED} and not names & current:
-            _copy_key(stored, table, section, key)
+            _copy_key(written, table, section, key)
             _copy_key(stored.get(OMITTED, {}), table[OMITTED], section, key)
             is_changed = True
             # Releases differ in the keys that they store and that they mark as unset, which is no user's change.
@@ -65,7 +66,8 @@ def restore_config(config: Config, production: Version, use_current: Collection[
     table["checks"]["ranges"] = {name: ends for name, ends in table["checks"]["ranges"].items() if name not in unused}
     try:
         allowed = allow_model_function_import(config.model).allow_code if config.model.function else ()
-        return from_dict(table, f"the configuration of version {production.name}", allow_code=allowed), notes
+        restored = from_dict(table, f"the configuration of version {production.name}", allow_code=allowed)
+        return recall_base_model(restored, production.model_path), notes
     except ConfigError as e:
         raise ConfigError(
             f"{e} To take a section or key from the current configuration, pass --use-current KEY (use_current= in "

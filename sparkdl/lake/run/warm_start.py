@@ -17,9 +17,11 @@ from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_c
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.target_statistics import count_new_rows
 from sparkdl.config import Config, DataConfig, to_dict
+from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.credentials import redact
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
+from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
@@ -29,7 +31,6 @@ from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
-from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks.groups import Frame
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train import INTERRUPTED, FitSpec
@@ -39,6 +40,7 @@ log = logging.getLogger(__name__)
 
 WORK = "work"  # registry subfolder for the checkpoints of an unfinished run
 OPTIMIZER = "optimizer.safetensors"  # in a version's folder
+IDENTITY = "run.json"  # beside those checkpoints: the parent version, the data and the settings
 SHAPE_KEYS = ("features", "columns", "shape", "channels")  # of [data], which determine weight shapes
 IGNORED_SECTIONS = ("monitor", "evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
 
@@ -164,7 +166,13 @@ def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> Trained
         spec = overrides.get("spec") or config.resolve_spec()
         overrides["spec"] = replace(spec, period_statistics=bool(spec.period_statistics))
     options.setdefault("source", Source("retraining", __name__))
-    model = fit_from_config(config, rows, overrides=overrides, **options)
+    try:
+        model = fit_from_config(config, rows, overrides=overrides, **options)
+    except EncoderLoadError as e:
+        raise EncoderLoadError(
+            f"Training from scratch needs the pretrained model's own files, which an update does not. {e} Make the "
+            "model available again, and repeat the run. The registry's versions are unchanged."
+        ) from e
     stop = get_stop_request()
     if stop.signal is None:
         stop.raise_if_aborted()
@@ -183,8 +191,8 @@ def _without_default_bagging(config: Config) -> Config:
 
 def has_architecture_changed(config: Config, parent_version: Version) -> bool:
     """Return whether the configured network or features differ from those of `parent_version`."""
-    before = parent_version.about["config"]
-    now = json.loads(json.dumps(stringify_non_finite(redact(to_dict(config)))))  # as the registry stores it
+    before = complete_stored_config(parent_version.about["config"])
+    now = to_stored_form(config)
     sections = ("model", *HISTORY_TASKS)
     return any(before["data"].get(key) != now["data"].get(key) for key in SHAPE_KEYS) or any(
         before.get(section) != now.get(section) for section in sections
@@ -192,11 +200,8 @@ def has_architecture_changed(config: Config, parent_version: Version) -> bool:
 
 
 def has_effort_changed(config: Config, parent_version: Version) -> bool:
-    """Return whether `training.effort` differs from that of `parent_version` in a way that changes the model.
-
-    A version without a recorded effort counts as "default".
-    """
-    before = parent_version.about["config"].get("training", {}).get("effort", "default")
+    """Return whether `training.effort` differs from that of `parent_version` in a way that changes the model."""
+    before = complete_stored_config(parent_version.about["config"])["training"].get("effort", "default")
     efforts = {before, config.training.settings.effort}
     is_one_network = "best" not in efforts and config.model.args.get("bags", 1) == 1
     return len(efforts) > 1 and not is_one_network
@@ -220,7 +225,24 @@ def plan_checkpoints(
     folder = posixpath.join(registry.root, WORK)
     digest = f"{zlib.crc32(identity.encode()):08x}"
     for name in list_folder(registry.files, folder):
-        if name != digest:
+        if name == digest or _is_same_run(registry.files, posixpath.join(folder, name), identity):
+            digest = name
+        else:
             registry.files.delete(posixpath.join(folder, name))
+    registry.files.mkdirs(posixpath.join(folder, digest))
+    registry.files.write_bytes(posixpath.join(folder, digest, IDENTITY), identity.encode())
     own = posixpath.join(folder, digest, fit_name).rstrip("/")
     return replace(build_checkpoint_config(config, own), resume="auto")
+
+
+def _is_same_run(files: Files, folder: str, identity: str) -> bool:
+    """Return whether a folder of checkpoints is that of this run, although newer keys have changed the run's hash."""
+    try:
+        *old_data, before = json.loads(files.read_bytes(posixpath.join(folder, IDENTITY)))
+    except (OSError, ValueError):
+        return False
+    *data, now = json.loads(identity)
+    for section, keys in now["omitted"].items():  # a user of the earlier release could only omit the newer keys
+        newer = {key: value for key, value in keys.items() if key not in before.get(section, {})}
+        before["omitted"][section] = before["omitted"].get(section, {}) | newer
+    return old_data == data and complete_stored_config(before) == complete_stored_config(now)

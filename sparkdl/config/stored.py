@@ -1,0 +1,43 @@
+"""Stored configurations in the form in which they are compared, whichever release has written them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from sparkdl._compat import upgrade_keys
+from sparkdl.codec import ConfigLocation, list_config_keys
+from sparkdl.config.choices import SCHEMA
+from sparkdl.config.load import to_dict
+from sparkdl.config.sections import Config
+from sparkdl.credentials import redact
+from sparkdl.errors import ConfigError
+from sparkdl.storage.records import stringify_non_finite
+
+
+def to_stored_form(config: Config) -> dict[str, Any]:
+    """Return a configuration as `complete_stored_config` would return it after storing."""
+    return complete_stored_config(redact(to_dict(config)))
+
+
+def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the output of an earlier `to_dict` with today's key names, and with the defaults of newer keys.
+
+    Stored values never change. A section that cannot be parsed without the user's code stays as it is.
+    """
+    table = upgrade_keys(stored, warn=False)
+    for name, key in list_config_keys(Config).items():
+        with suppress(ConfigError):
+            section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))
+            table[name] = _add_missing(table.get(name, {}), SCHEMA.dump(section, key.kind))
+    return dict(json.loads(json.dumps(stringify_non_finite(table), default=str)))
+
+
+def _add_missing(stored: Any, complete: Any) -> Any:
+    if isinstance(stored, Mapping) and isinstance(complete, Mapping):
+        return {**complete, **{key: _add_missing(value, complete.get(key)) for key, value in stored.items()}}
+    if isinstance(stored, list) and isinstance(complete, list) and len(stored) == len(complete):
+        return list(map(_add_missing, stored, complete))
+    return stored
