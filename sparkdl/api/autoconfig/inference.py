@@ -33,7 +33,6 @@ from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec, require_built_in_task
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.tasks import Task
 
 if TYPE_CHECKING:
@@ -97,13 +96,14 @@ def _review_lists(
     columns: Sequence[ColumnProfile], read_rows: Callable[[], pa.Table], spec: DataSpec, given: Selection
 ) -> list[ColumnProfile]:
     """Check whether integer lists are ids or amounts, unless the user's network or settings decide that."""
-    is_open = given.network in (None, DEFAULT, *TABLE_NETWORKS) and not given.declares_array
-    if given.trusts_guesses or not (is_open and given.reads_contents):
+    is_declared = given.declares_array or (given.has_columns and len(columns) == 1)
+    if given.trusts_guesses or not given.reads_contents or is_declared or given.network not in (None, DEFAULT, "mlp"):
         return list(columns)
 
-    def read_column(name: str) -> tuple[pa.ChunkedArray, pa.ChunkedArray | None]:
-        sample = match_batch(read_rows(), [name, *spec.label_columns])
-        return sample[name], next((sample[each] for each in spec.label_columns if each in sample.column_names), None)
+    def read_column(name: str) -> list[pa.ChunkedArray]:
+        names = [name, *spec.label_columns]
+        sample = match_batch(read_rows(), names)
+        return [sample[each] for each in names if each in sample.column_names]
 
     return [review_integer_lists(each, partial(read_column, each.name), len(columns) == 1) for each in columns]
 

@@ -26,6 +26,7 @@ from sparkdl.data.text_labels import (
     split_numbers_and_words,
     weigh_spaces,
 )
+from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 
@@ -110,13 +111,18 @@ def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given
     if not (words or are_names or varies) or not repeat_items([row for row in tags if row]):
         return None
     # No other task takes integer lists that vary in length and repeat an item.
-    if given.trusts_guesses or (varies and not are_names):
+    if given.trusts_guesses or (varies and not are_names) or given.network in SEQUENCE_NETWORKS:
         return tagged
-    if pa.types.is_nested(lists[tagged].type.value_type) or profile_lists(tagged, lists[tagged])[1].is_signal:
-        return tagged
-    items = [row or () for row in lists[tagged].to_pylist()]
-    is_tagged = not are_attributes(items, tags) if are_names else have_word_order(items)
-    return tagged if is_tagged else None
+    items = [[row or () for row in lists[name].to_pylist()] for name in aligned if _holds_items(name, lists[name])]
+    if are_names:
+        return None if any(are_attributes(each, tags) for each in items) else tagged
+    return tagged if any(map(have_word_order, items)) else None
+
+
+def _holds_items(name: str, lists: pa.Array) -> bool:
+    """Return whether lists hold names or ids, and not measurements."""
+    element = lists.type.value_type
+    return is_text(element) or (fits_int64(element) and not profile_lists(name, lists)[1].is_signal)
 
 
 def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:

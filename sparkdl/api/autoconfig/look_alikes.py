@@ -18,27 +18,35 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl.api.autoconfig.kinds import SHORT_LIST
 from sparkdl.api.autoconfig.lists import MAX_SPREAD, TOKEN_NAME
 from sparkdl.api.autoconfig.probes import probe_readings
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.quantities import COMMON_CURRENCIES
 from sparkdl.data.text_labels import find_label_unit, split_tags
 
 log = logging.getLogger(__name__)
 
 Rows = Sequence[Sequence[Hashable]]
 
+MAX_PROBED_VALUES = 256  # of each list, half from each end
 MIN_GAIN = 1.5  # explained share of the label's variance that is no noise, times the square root of the rows
-DIRECTION_RATIO = 4  # of the recurring neighbors in the same order to those in the opposite order
+DIRECTION_RATIO = 2  # of the recurring neighbors in the same order to those in the opposite order
 MIN_RECURRENCES = 20
-MIN_AGREEMENT = 0.9  # share of the recurring items that have the same tag again, in a lookup table
+SORTED_ROWS = 20  # that are checked together, so that a few unsorted rows spoil only a few groups
+MIN_AGREEMENT = 0.9  # beyond chance, with which a recurring item has the same tag again in a lookup table
 MIN_CLASS_ROWS = 5  # per label, on average, from which a classifier can be learned
 MAX_ORDERED_CLASSES = 64  # all arrangements of four words
-MAX_CODES = 50  # that have neither one length nor consecutive numbers
-MAX_RANKS = 200  # consecutive numbers
+MAX_CODES = 200  # of different lengths
+MAX_PRICE_LIKE_CODES = 50  # that start with one of the TRADED_CURRENCIES
+# These letters are always a currency, and those of the next list usually are.
+MAJOR_CURRENCIES = re.compile("USD|EUR|GBP|JPY|CHF|CAD|AUD|CNY|INR")
+TRADED_CURRENCIES = re.compile(
+    "AED|ARS|BDT|BGN|BRL|CLP|COP|CZK|DKK|EGP|HKD|HUF|IDR|ILS|ISK|KES|KRW|KWD|KZT|LKR|MXN|MYR|NGN|NOK|NZD|PHP|PKR|PLN|"
+    "QAR|RON|RSD|RUB|SAR|SEK|SGD|THB|TRY|TWD|UAH|VND|ZAR"
+)
 MONEY = re.compile(r"\d[.,'\s]\d\d")  # cents or thousands
 ROUND_PRICE = re.compile(r"[059]$")
 SCHEME_TAG = re.compile(r"O|[BI][-_].+")
@@ -46,11 +54,11 @@ NOUN_TAGS = {"noun", "nn"}
 
 
 def review_integer_lists(
-    column: ColumnProfile, read_rows: Callable[[], tuple[pa.ChunkedArray, pa.ChunkedArray | None]], is_alone: bool
+    column: ColumnProfile, read_rows: Callable[[], Sequence[pa.ChunkedArray]], is_alone: bool
 ) -> ColumnProfile:
     """Return the profile with the reading that the evidence supports, if integer lists may be ids or amounts.
 
-    `read_rows` returns a sample of the lists and of their labels.
+    `read_rows` returns a sample of the lists, followed by the label columns.
     """
     lists = column.lists
     if lists is None or lists.depth > 1 or not lists.is_discrete or is_text(column.type.value_type):
@@ -59,8 +67,10 @@ def review_integer_lists(
     is_long_array = column.holds == "array" and not is_alone and lists.longest > SHORT_LIST
     if not (may_be_amounts or is_long_array or column.holds == "recording"):
         return column
-    values, labels = read_rows()
-    rows = [[each for each in row or () if each not in (None, lists.padding)] for row in values.to_pylist()]
+    values, *labels = read_rows()
+    if may_be_amounts and (values.null_count or pc.list_flatten(values).null_count):  # which no array may have
+        return column
+    rows = [_take_ends(row.values.drop_null(), lists.padding) if row.is_valid else [] for row in values]
     as_ids, as_amounts, count = probe_readings(rows, labels)
     noise = MIN_GAIN / math.sqrt(count)
     if as_ids > as_amounts + noise:
@@ -74,14 +84,23 @@ def review_integer_lists(
     is_spread = len(x) > 0 and x.std() > MAX_SPREAD * np.ptp(x)
     if TOKEN_NAME.fullmatch(column.name) or have_word_order(rows) or (is_spread and as_amounts <= noise):
         return column
-    log.warning(
-        'column %r is read as amounts. If it holds token ids, give it the kind "categories" in data.columns, with '
-        "length = %d and padding = %d",
-        column.name,
-        lists.longest,
-        lists.padding,
-    )
+    if as_amounts <= noise:
+        log.warning(
+            'column %r is read as amounts. If it holds token ids, give it the kind "categories" in data.columns, with '
+            "length = %d and padding = %d",
+            column.name,
+            lists.longest,
+            lists.padding,
+        )
     return replace(column, holds="array")
+
+
+def _take_ends(integers: pa.Array, padding: int | None) -> list[int]:
+    """Return a list without its padding, and without its middle if the list is long."""
+    values = integers.to_numpy(zero_copy_only=False)
+    values = values[values != padding]
+    half = MAX_PROBED_VALUES // 2
+    return [*values[:half].tolist(), *values[half:][-half:].tolist()]
 
 
 def are_class_names(labels: Collection[str], count_rows: Callable[[], int]) -> bool:
@@ -90,17 +109,17 @@ def are_class_names(labels: Collection[str], count_rows: Callable[[], int]) -> b
 
 
 def _look_like_codes(labels: Collection[str]) -> bool:
-    """Return whether labels such as "SVC 101" have nothing of a price but the letters of a rare currency."""
+    """Return whether labels such as "SVC 101" have nothing of a price but the letters of a currency."""
     unit = find_label_unit(pa.array(labels, pa.string()))
     numbers = [label.strip().removeprefix(unit).strip() for label in labels if label.strip().startswith(unit)]
-    if not re.fullmatch("[A-Z]{3}", unit) or unit in COMMON_CURRENCIES or 2 * len(numbers) <= len(labels):
+    if not re.fullmatch("[A-Z]{3}", unit) or MAJOR_CURRENCIES.fullmatch(unit) or 2 * len(numbers) <= len(labels):
         return False
     if 2 * sum(bool(MONEY.search(number)) for number in numbers) > len(numbers):
         return False
+    if not TRADED_CURRENCIES.fullmatch(unit):
+        return len(numbers) <= MAX_CODES or len(set(map(len, numbers))) == 1
     are_round = 2 * sum(bool(ROUND_PRICE.search(number)) for number in numbers) > len(numbers)
-    integers = {int(number) for number in numbers if number.isdecimal()}
-    are_ranks = 0 < len(integers) <= MAX_RANKS and max(integers) - min(integers) < len(integers)
-    return len(set(map(len, numbers))) == 1 or are_ranks or (len(numbers) <= MAX_CODES and not are_round)
+    return len(numbers) <= MAX_PRICE_LIKE_CODES and not are_round
 
 
 def _differ_by_order(labels: Collection[str]) -> bool:
@@ -130,25 +149,28 @@ def _split_words(labels: Collection[str]) -> set[tuple[str, ...]]:
     return {tuple(words) for label in labels if (words := split_tags(label, " "))}
 
 
-def are_attributes(items: Rows, tags: Rows) -> bool:
+def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
     """Return whether each tag is a fixed attribute of its item, as the departments of a basket's products are.
 
     The tags of words differ: they belong to a known scheme, they depend on the context, or the words form sentences.
     """
-    rows = {(*map(str, row), "", *names): (row, names) for row, names in zip(items, tags, strict=True)}.values()
-    counts = Counter(str(tag) for _, names in rows for tag in names)
+    rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
+    counts = Counter(tag for _, names in rows for tag in names)
     in_scheme = sum(count for tag, count in counts.items() if SCHEME_TAG.fullmatch(tag))
     if 2 * in_scheme > counts.total() or not NOUN_TAGS.isdisjoint(map(str.lower, counts)):
+        return False
+    are_grouped = _are_sorted(tags)
+    if have_word_order(items) and not are_grouped:
         return False
     seen = defaultdict(list)
     for row, names in rows:
         for item, tag in zip(row, names, strict=False):
             seen[item].append(tag)
-    agreements = [a == b for each in seen.values() for a, b in pairwise(each)]
-    if not agreements:  # measurements do not recur, but neither do the products of a large catalog
-        return not any(isinstance(item, float) for item in seen)
-    is_lookup = sum(agreements) >= MIN_AGREEMENT * len(agreements)
-    return is_lookup and not (have_word_order(items) and not _are_sorted(tags))
+    changes = [a != b for each in seen.values() for a, b in pairwise(each)]
+    chance = 1 - sum(count**2 for count in counts.values()) / counts.total() ** 2
+    is_lookup = sum(changes) <= (1 - MIN_AGREEMENT) * chance * len(changes)
+    # Tags that were sorted on their own no longer stand beside their items.
+    return is_lookup or (len(counts) > 2 and all(sorted(names) == list(names) for _, names in rows))
 
 
 def have_word_order(rows: Rows) -> bool:
@@ -160,7 +182,12 @@ def have_word_order(rows: Rows) -> bool:
 
 
 def _are_sorted(rows: Rows) -> bool:
-    """Return whether some order of all items agrees with every row."""
+    """Return whether most groups of rows follow one order of the items."""
+    groups = [_follow_one_order(rows[start : start + SORTED_ROWS]) for start in range(0, len(rows), SORTED_ROWS)]
+    return 2 * sum(groups) > len(groups)
+
+
+def _follow_one_order(rows: Rows) -> bool:
     order = TopologicalSorter[Any]()
     for a, b in _count_neighbors(rows):
         order.add(b, a)

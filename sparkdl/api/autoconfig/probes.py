@@ -3,59 +3,62 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import chain
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_number
+from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.quantities import remove_unit
+from sparkdl.data.text_labels import find_label_unit, split_numbers_and_words, standardize_numbers
 
 MAX_CLASSES = 20
 MAX_IDS = 2000
 END_VALUES = 16  # of each end of a list, which the probe of amounts reads by position
 
 
-def probe_readings(rows: Sequence[Sequence[int]], labels: pa.ChunkedArray | None) -> tuple[float, float, int]:
+def probe_readings(rows: Sequence[Sequence[int]], labels: Sequence[pa.ChunkedArray]) -> tuple[float, float, int]:
     """Return the shares of the labels' variance that lists explain as ids and as amounts, and the rows used.
 
     Both shares are cross-validated, and count only what the lengths of the lists leave unexplained.
     """
-    values = None if labels is None else decode_arrow_encodings(labels.combine_chunks())
-    if values is None or pa.types.is_nested(values.type):
-        return 0.0, 0.0, 1
     # A copy of a row would give its label away.
-    is_labeled = values.is_null(nan_is_null=True).to_numpy(zero_copy_only=False) == 0
-    kept = list({tuple(row): i for i, row in enumerate(rows) if row and is_labeled[i]}.values())
-    values = values.take(pa.array(kept, pa.int64()))
-    if len(values.unique()) < 2:
+    kept = list({tuple(row): i for i, row in enumerate(rows) if row}.values())
+    if not kept or not labels:
         return 0.0, 0.0, 1
-    y = _encode_labels(values)
+    columns = [_encode_labels(decode_arrow_encodings(each.combine_chunks()).take(kept)) for each in labels]
+    y = np.hstack(columns).astype(float)
+    if (y == y[0]).all():
+        return 0.0, 0.0, 1
+    y -= y.mean(axis=0)
     rows = [rows[i] for i in kept]
     sizes = np.array(list(map(len, rows)))
     lengths = _compute_kernel(sizes[:, None] > np.unique(sizes))
     baseline = _score(lengths, y)
-    as_ids = _score(lengths + _compute_kernel(_count_ids(rows)), y)
+    as_ids = _score(lengths + _compute_kernel(_count_ids(rows, MAX_IDS)), y)
     as_amounts = _score(lengths + _compute_kernel(_describe_amounts(rows)), y)
     return max(as_ids - baseline, 0.0), max(as_amounts - baseline, 0.0), len(rows)
 
 
 def _encode_labels(labels: pa.Array) -> Array:
-    """Return the centered ranks (N, 1) of numbers, or indicators (N, K) of the commonest classes."""
-    if is_number(labels.type) and len(labels.unique()) > MAX_CLASSES:
-        numbers = labels.cast(pa.float64(), safe=False).to_numpy()
-        y = np.searchsorted(np.sort(numbers), numbers)[:, None]
-    else:
-        codes = labels.dictionary_encode().indices.to_numpy()
-        y = codes[:, None] == np.argsort(-np.bincount(codes), kind="stable")[:MAX_CLASSES]
-    return np.asarray(y - y.mean(axis=0))
+    """Return targets (N, K): the ranks of numbers, or else indicators of the commonest classes or tags."""
+    if is_text(labels.type) and split_numbers_and_words(labels.unique().drop_null().to_pylist()):
+        labels = standardize_numbers(remove_unit(labels, find_label_unit(labels))).cast(pa.float64())
+    values = labels.to_pylist()
+    rows = [each or () for each in values] if is_list(labels.type) else [[each] for each in values]
+    element = labels.type.value_type if is_list(labels.type) else labels.type
+    if not is_number(element) or len(set(map(len, rows))) > 1 or len({*chain(*rows)}) <= MAX_CLASSES:
+        return _count_ids([list(map(str, row)) for row in rows], MAX_CLASSES)
+    numbers = np.array(rows, float)
+    return np.column_stack([np.searchsorted(np.sort(each), each) / len(each) for each in numbers.T])
 
 
-def _count_ids(rows: Sequence[Sequence[int]]) -> Array:
-    """Return the logarithmic counts (N, V) of the commonest ids."""
-    columns = {value: i for i, (value, _) in enumerate(Counter(chain(*rows)).most_common(MAX_IDS))}
+def _count_ids(rows: Sequence[Sequence[Hashable]], most: int) -> Array:
+    """Return the logarithmic counts (N, V) of the `most` commonest values."""
+    columns = {value: i for i, (value, _) in enumerate(Counter(chain(*rows)).most_common(most))}
     counts = [
         np.bincount([columns[value] for value in row if value in columns], minlength=len(columns)) for row in rows
     ]

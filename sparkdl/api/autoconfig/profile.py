@@ -72,7 +72,7 @@ class ColumnProfile:
         pixel_scale: The median and the deviation of all flat pixels together, if some of them are rarely lit.
         is_distinct: Whether the column has integers, strings or times, and none of them repeats.
         is_key: Whether the column identifies rows or groups, alone or with other columns.
-        counts_rows: Whether distinct integers lie as close together as row numbers.
+        counts_rows: Whether distinct integers ascend from row to row, or lie as close together as row numbers.
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
     """
@@ -133,7 +133,7 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         longest_text=_count_most_words(values) if is_text(dtype) else 0,
         is_distinct=is_distinct,
         is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
-        counts_rows=is_distinct and pa.types.is_integer(dtype) and _measure_range(values) < 2 * len(values),
+        counts_rows=is_distinct and pa.types.is_integer(dtype) and _resemble_row_numbers(values),
         is_saved_index=_is_saved_index(name, sample),
         may_hold_codes=_may_hold_codes(name, sample),
     )
@@ -145,9 +145,9 @@ def _count_most_words(texts: pa.Array) -> int:
     return int(count_words(texts.take(longest)).max(initial=0))
 
 
-def _measure_range(integers: pa.Array) -> int:
-    bounds = pc.min_max(integers).as_py()
-    return int((bounds["max"] or 0) - (bounds["min"] or 0))
+def _resemble_row_numbers(integers: pa.Array) -> bool:
+    x = integers.drop_null().cast(pa.float64(), safe=False).to_numpy()
+    return bool((np.diff(x) >= 0).all() or np.ptp(x) < 2 * len(x))
 
 
 def _is_discrete(dtype: pa.DataType) -> bool:

@@ -124,7 +124,7 @@ KINDS = {
         },
     ),
     "identifiers": Rule(
-        r"(?i)(id|grid): Category",
+        r"(?i)id: Category",
         takes={"integers": feature(range(40), "shop_id"), "floats": feature([1.0, 2.0, 3.0, None], "shopId")},
         leaves={"paid": feature(range(40), "paid"), "fractions": feature(PRICES, "shop_id")},
     ),
@@ -144,12 +144,23 @@ KINDS = {
             "sentences": table(x=padded(inputs.tokenize)),
             "sentences of one class first": table(lambda rng, x: np.arange(ROWS) > 290, x=padded(inputs.tokenize, 1)),
             "items": table(x=padded(TOKENS, at_start=True)),
+            "popular items that decide the tags": table(
+                lambda rng, x: [spell("tag {}", {20, 25, 30} & {*row}) for row in x], x=padded(lists(skewed))
+            ),
+            "items for a network of lists": table(net="list_gru", x=padded(lists(skewed))),
+            "items with a missing row": table(x=lambda rng: [None, *padded(lists(skewed))(rng)[1:]]),
             "popular items that decide the label": table(contains(20, 25, 30), x=padded(lists(skewed))),
         },
         leaves={
             "monthly amounts": table(add_up, x=padded(lists(skewed), at_start=True)),
             "amounts without a link to the label": table(x=padded(lists(skewed))),
             "scores": table(add_up, x=padded(lists(even), at_start=True)),
+            "amounts with two targets": table(
+                lambda rng, x: [[float(sum(row)), float(row[-1])] for row in x], x=padded(lists(even), at_start=True)
+            ),
+            "amounts with prices as labels": table(
+                lambda rng, x: spell("${:.2f}", add_up(rng, x)), x=padded(lists(even), at_start=True)
+            ),
             "amounts above a limit": table(lambda rng, x: [sum(row) > 400 for row in x], x=padded(lists(even), -1)),
             "list prices": table(
                 add_up, x=padded(lists(lambda rng, n: rng.choice(range(49, 1600, 50), n)), at_start=True)
@@ -217,6 +228,7 @@ KINDS = {
         takes={
             "saved index": table(index=draw(range(ROWS)), x=noise),
             "row numbers beside lists": table(key=draw(range(ROWS)), x=TOKENS),
+            "row numbers with gaps": table(key=lambda rng: range(0, 3 * ROWS, 3), x=TOKENS),
             "names beside recordings": table(key=draw(spell("r{}", range(ROWS))), x=RECORDINGS),
         },
         leaves={
@@ -251,6 +263,8 @@ TASKS = {
             "thousands": labels(spell("ZAR {:,}", range(1001, 9000, 317))),
             "rare values": labels(spell("PHP {}", range(101, 999, 4))),
             "whole amounts": labels(spell("HUF {}", [int(5 + i + 1.1**i) for i in range(58)])),
+            "tens": labels(spell("SEK {}", range(100, 500, 10))),
+            "a dense range": labels(spell("PLN {}", range(5, 63))),
             "price points": labels(spell("AED {}", range(49, 1300, 50))),
         },
         leaves={
@@ -259,6 +273,7 @@ TASKS = {
             "services": labels(spell("SVC {}", range(100, 125))),
             "processors": labels(spell("AMD {}", range(3000, 5500, 100))),
             "ranks": labels(spell("TOP {}", range(1, 26))),
+            "round ranks": labels(spell("TOP {}", range(10, 270, 10))),
             "many ranks": labels(spell("TOP {}", range(1, 59))),
             "versions": labels(f"PHP {a}.{b}" for a in range(4, 9) for b in range(5)),
             "courses without a space": labels([*spell("CHE{}", range(101, 125)), "other"]),
@@ -308,6 +323,14 @@ TASKS = {
             "states of a signal": table(
                 lambda rng, x: [["high" if each > 60 else "low" for each in row] for row in x], x=lists(wave, 20, 40)
             ),
+            "states of rounded measurements": table(
+                lambda rng, x: [["warm" if each > 0 else "cold" for each in row] for row in x],
+                x=lists(lambda rng, n: rng.normal(size=n).round(1)),
+            ),
+            "rare events": table(
+                lambda rng, x: [rng.choice(["rain", "dry"], len(row), p=[0.03, 0.97]).tolist() for row in x], x=TOKENS
+            ),
+            "departments for a sequence network": table(departments, "lstm_classifier", x=baskets()),
             "states of a recording": table(
                 lambda rng, x: [["up" if step[0] > 0 else "down" for step in row] for row in x], x=RECORDINGS
             ),
@@ -319,6 +342,13 @@ TASKS = {
             "departments of item ids": table(departments, x=baskets(int)),
             "departments of a large catalog": table(departments, x=baskets(catalog=10**7)),
             "departments of sorted items": table(departments, x=baskets(key=lambda number: -number)),
+            "departments of nearly sorted items": table(
+                departments, x=lambda rng: [row[:: -1 if i % 50 else 1] for i, row in enumerate(baskets(key=int)(rng))]
+            ),
+            "departments of their own order": table(lambda rng, x: list(map(sorted, departments(rng, x))), x=baskets()),
+            "departments of items after quantities": table(
+                departments, quantity=lists(even, 6, 6), x=lists(lambda rng, n: rng.choice(60, n, replace=False), 6, 6)
+            ),
             "items by department": table(departments, x=baskets(catalog=15, key=lambda number: number % 5)),
             "ratings of five items": table(
                 lambda rng, x: rng.integers(1, 6, (ROWS, 5)).tolist(),

@@ -77,7 +77,7 @@ def test_copies_of_rows_and_the_lengths_of_lists_are_no_evidence():
     rng = np.random.default_rng(0)
     rows = [rng.integers(1, 500, n).tolist() for n in rng.integers(3, 12, 100)]
     for labels in (rng.integers(0, 2, 100).tolist(), [len(row) > 7 for row in rows]):
-        as_ids, as_amounts, count = probe_readings(rows * 5, pa.chunked_array([labels * 5]))
+        as_ids, as_amounts, count = probe_readings(rows * 5, [pa.chunked_array([labels * 5])])
         assert (max(as_ids, as_amounts) < 0.15, count) == (True, 100)
 
 
