@@ -39,9 +39,6 @@ class PretrainedName(str):
         self.model_type = model_type
         return self
 
-    def __str__(self) -> str:
-        return self
-
 
 class OverridableDefaultStr(str):
     """A string that is a default, and not a value that the user has set."""

@@ -354,7 +354,7 @@ class Config:
         specs = (describe_histories(source.with_skipped_partitions(self.checks.exclude)) for source in sources)
         spec = next((spec.with_version_of(self.data.spec) for spec in specs), self.data.spec)
         name = self.model.name
-        return choose_model_task(spec, str(name), self.model.args) if names_pretrained_model(name) else spec
+        return choose_model_task(spec, name or "", self.model.args) if names_pretrained_model(name) else spec
 
     def resolve_task(self) -> Task:
         """Return the task that the configuration trains.

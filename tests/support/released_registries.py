@@ -130,7 +130,8 @@ def score(kind):
         return [entries[0]["score"] for entries in lists]
     if kind == "generation":
         return [model.evaluate(rows, 1)["loss"]]
-    return model.predict(rows[:2]).ravel()[:8].tolist()
+    compute = model.embed if kind == "autoencoder" else model.predict
+    return compute(rows[:2]).ravel()[:8].tolist()
 
 
 def record_registry(target, spark, kind):

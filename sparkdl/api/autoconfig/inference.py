@@ -65,7 +65,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
     if names_pretrained_model(given.network):
         from sparkdl.pretrained.loading import read_architecture
 
-        given = given._replace(modality=read_architecture(str(given.network)).modality)
+        given = given._replace(modality=read_architecture(given.network or "").modality)
     if given.modality == "chat":
         if given.task not in (None, GENERATION):
             raise ConfigError(f"A language model has the task {GENERATION!r}; got {given.task!r}. Omit the task.")

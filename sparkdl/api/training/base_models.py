@@ -30,7 +30,7 @@ def recall_name(name: Any, weights: Any) -> Any:
         return name
     if model_type := find_model_type(name, _read_encoders(weights)):
         return PretrainedName(name, model_type)
-    if isinstance(name, PretrainedName) and not names_pretrained_model(str.__str__(name)):
+    if isinstance(name, PretrainedName) and not names_pretrained_model(str(name)):
         raise ConfigLocation("configuration", "model.name").build_choice_error(NETWORKS, name)
     return name
 

@@ -124,7 +124,7 @@ def _declare_columns(config: Config) -> Config:
     if not names_pretrained_model(config.model.name):
         return config
     config = recall_base_model(config)
-    spec = declare_model_columns(config.data.spec, str(config.model.name), config.model.args)
+    spec = declare_model_columns(config.data.spec, config.model.name or "", config.model.args)
     return _replace_section(config, "data", replace(config.data, spec=spec))
 
 

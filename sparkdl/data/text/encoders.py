@@ -64,7 +64,8 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
 
     spec = choose_model_task(spec, name, options)
     stored = spec.columns.get(spec.features[0])
-    given: dict[str, Any] = {"encoder": name, "head": True} | {key: value for key, value in options.items() if value}
+    given: dict[str, Any] = {"encoder": str(name), "head": True}
+    given |= {key: value for key, value in options.items() if value}
     if isinstance(stored, PretrainedKind) and stored.head and stored.encoder == name:
         given = {field.name: getattr(stored, field.name) for field in fields(stored)} | given
         kind = KINDS_BY_MODALITY[stored.modality]

@@ -114,7 +114,7 @@ def test_a_checkpoint_ignores_that_a_newer_option_is_omitted():
 def test_a_finished_network_is_kept_despite_a_newer_key(tmp_path):
     checkpoints = CheckpointPlan(str(tmp_path)).create_writer(LocalBackend(), Layout({}), {}, None)
     (tmp_path / "networks").mkdir()
-    NetworkFiles(checkpoints, [{"optimizer.lr": 0.1}, 3], False).write(1, "job", TrainedNetwork(np.ones(2), 3, 9))
-    assert NetworkFiles(checkpoints, [{"optimizer.lr": 0.1, "optimizer.new": 0}, 3], True).read(1, "job").epoch == 3
-    assert NetworkFiles(checkpoints, [{"optimizer.lr": 0.2}, 3], True).read(1, "job") is None
-    assert NetworkFiles(checkpoints, [{"optimizer.lr": 0.1}, 4], True).read(1, "job") is None
+    NetworkFiles(checkpoints, [{"data.scale": 0.1}, 3], False).write(1, "job", TrainedNetwork(np.ones(2), 3, 9))
+    assert NetworkFiles(checkpoints, [{"data.scale": 0.1, "data.new": 0}, 3], True).read(1, "job").epoch == 3
+    assert NetworkFiles(checkpoints, [{"data.scale": 0.2}, 3], True).read(1, "job") is None
+    assert NetworkFiles(checkpoints, [{"data.scale": 0.1}, 4], True).read(1, "job") is None
