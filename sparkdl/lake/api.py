@@ -98,7 +98,7 @@ def recall_from_registry(config: Config) -> Config:
         return config
     registry = Registry.at(config.registry.path, config.registry.name)
     version = registry.get_production_version() or registry.latest()
-    return recall_base_model(config, version and version.model_path)
+    return recall_base_model(config, None if version is None else version.model_path)
 
 
 @contextmanager

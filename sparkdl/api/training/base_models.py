@@ -26,7 +26,7 @@ def recall_name(name: Any, weights: Any) -> Any:
     Raises:
         ConfigError: If only a stored model could have explained the name, and this one does not.
     """
-    if not isinstance(name, str) or name in NETWORKS or getattr(name, "model_type", ""):
+    if not isinstance(name, str) or name in NETWORKS or (isinstance(name, PretrainedName) and name.model_type):
         return name
     if model_type := find_model_type(name, _read_encoders(weights)):
         return PretrainedName(name, model_type)

@@ -59,7 +59,6 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
     registry = Registry.at(config.registry.path, config.registry.name)
     status = registry.read_status()
     production = status.production or registry.require_production_version()
-    config = recall_base_model(config, production.model_path)
     model = load_model(production.model_path)
     task = get_task(model.data, model.model.loss)
     name = str(redact(config.monitor.path or config.monitor.table))
@@ -79,7 +78,8 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
         scored = ListedSource(stored, predictions, _list_predictions(predictions, name, as_of))
         lake = ListedSource(config.lake, table, table.list_partitions(as_of))
         run_class = RUNS_BY_UNIT.get(task.evaluation_unit, MonitorRun)
-        run = run_class(config, registry, replace(status, production=production), model, scored, lake)
+        recalled = recall_base_model(config, production.model_path)
+        run = run_class(recalled, registry, replace(status, production=production), model, scored, lake)
         saved = store.read(MEASUREMENTS)
         if saved is not None and saved["type"] != stored.type:
             saved = None
