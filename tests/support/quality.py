@@ -17,6 +17,7 @@ import pandas as pd
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.errors import ConfigError
 from tests.support.releases import VERSION
 
 SEEDS = range(3)
@@ -218,11 +219,11 @@ def tag_words(seed):
 
 
 def answer_prompts(seed):
-    """A tiny language model with random weights learns to name a prompt's first letter. The error is the test loss."""
+    """A tiny language model learns to start with the prompt's letter, before random ones. The error is its loss."""
     rng = np.random.default_rng(DATA_SEED)
     prompts = [f"{letter} {number}?" for letter, number in zip(rng.choice(list("abcd"), 500), range(500), strict=True)]
     rows = pd.DataFrame({"prompt": rng.permutation(prompts)})
-    rows["y"] = rows["prompt"].str[0] * 2
+    rows["y"] = rows["prompt"].str[0] + ["".join(letters) for letters in rng.choice(list("abcd"), (500, 3))]
     model = fit(rows[:400], {"label": "y"}, seed, str(Path(__file__).parents[1] / "golden/pretrained/llama"))
     return Outcome(model.evaluate(rows[400:], 1)["loss"], model, rows[400:])
 
@@ -288,9 +289,13 @@ NEWER_PROGRAMS = {
     "forecasting": forecast,
     "recommendation": recommend,
 }
-# No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {"tagging": (tag_words, 0.01), "generation": (answer_prompts, 0.25)}
-FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | dict.fromkeys(("segmentation", "short_cnn"), (0, 6))
+# Programs that no release can run, as name: (program, limit on its error). A release moves them to PROGRAMS.
+UNRELEASED_PROGRAMS = {}
+FIRST_VERSIONS = {
+    **dict.fromkeys(NEWER_PROGRAMS, (0, 3)),
+    **dict.fromkeys(("segmentation", "short_cnn"), (0, 6)),
+    **dict.fromkeys(("tagging", "generation"), (0, 7)),
+}
 PROGRAMS = {
     "classification": classify,
     "regression": regress_typed_columns,
@@ -298,6 +303,8 @@ PROGRAMS = {
     "quantile": predict_quantiles,
     **NEWER_PROGRAMS,
     "segmentation": segment,
+    "tagging": tag_words,
+    "generation": answer_prompts,
     "text": classify_text,
     "ids_as_numbers": partial(learn_codes, {"shop_id": lambda i: 7 * i, "user_id": lambda i: 12000.0 + i}),
     "ids_as_float_strings": partial(learn_codes, {"customer": lambda i: f"{17850 + i}.0"}),
@@ -326,9 +333,13 @@ def describe_outputs(outcome, spark):
     model = outcome.model
     rows = outcome.rows[list(model.data.spec.features)][:2]
     added = model.transform(spark.createDataFrame(rows)).dtypes[rows.shape[1] :]
+    try:
+        embedding = list(model.embed(rows).shape[1:])
+    except ConfigError:  # a language model has none
+        embedding = None
     return {
         "predict": list(model.predict(rows).shape[1:]),
-        "embed": list(model.embed(rows).shape[1:]),
+        "embed": embedding,
         "columns": [f"{name} {dtype}" for name, dtype in added],
     }
 

@@ -27,6 +27,8 @@ PARTS = {
     "requests": ("released_requests:record", (0, 4)),
     "exit_codes": ("released_commands:record", (0, 4)),
     "runs": ("released_runs:record", (0, 4)),
+    "registries": ("released_registries:record", (0, 7)),
+    "guesses": ("guesses.choices:record", (0, 6)),
     "quality": ("quality:record", (0, 2)),
     "module": ("releases:record_module", (0, 3)),  # needs PyTorch
 }

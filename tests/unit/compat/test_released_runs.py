@@ -38,14 +38,14 @@ def test_every_task_has_a_case_and_every_case_its_records():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", UNRELEASED_PROGRAMS)
-def test_the_next_release_can_record_a_new_task(name, tmp_path, monkeypatch):
+def test_the_next_release_can_record_the_new_tasks(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     released_runs.copy_encoder()
-    expected = released_runs.record_checkpoint(tmp_path / "record", name)
-    model = released_runs.train(name, Path("checkpoints", name))
-    np.testing.assert_allclose(released_runs.score(name, model), expected, **TOLERANCE)
-    assert len(released_runs.record_journal(tmp_path / "record", name)["scores"]) == len(released_runs.RATES)
+    for name in ("regression", *UNRELEASED_PROGRAMS):
+        expected = released_runs.record_checkpoint(tmp_path / "record", name)
+        model = released_runs.train(name, Path("checkpoints", name))
+        np.testing.assert_allclose(released_runs.score(name, model), expected, **TOLERANCE)
+        assert len(released_runs.record_journal(tmp_path / "record", name)["scores"]) == len(released_runs.RATES)
 
 
 @pytest.mark.long
