@@ -21,7 +21,7 @@ LIBRARIES = ("numpy", "pyarrow", "pyspark")
 def describe_fit(model: Model, info: DataInfo, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Describe a fit as a JSON object of bounded size. `settings` maps dotted configuration keys to values."""
     return {
-        "network": describe_network(model),
+        "network": describe_network(model, tokens=info.lengths and info.lengths.mean_tokens),
         "parameters": model.layout.num_trainable,
         "networks": count_bags(model.layout.shapes()),
         "data": _describe_data(info),

@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from sparkdl._typing import Shape
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Concat, Graph, Layer, Model, Residual
 from sparkdl.nn.containers.sequential import Container
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import config_name_of
+from sparkdl.nn.layers.encoders import build_cost_estimator
 
 MAX_LAYERS = 500  # larger networks are drawn with nested containers collapsed
 
 
-def describe_network(model: Model) -> list[dict[str, Any]]:
+def describe_network(model: Model, *, tokens: float | None = None) -> list[dict[str, Any]]:
     """List the input and the layers of a model in execution order.
 
     Each entry has `path` (as in a profile), `kind`, `shape` (of one output sample), `parameters` (a count), `work`
-    (operations per sample) and `inputs` (indices into the list).
+    (operations per sample) and `inputs` (indices into the list). `tokens` is the mean length of a row's texts.
     """
     for depth in (None, 2, 1):
-        builder = _LayerGraphBuilder(depth)
+        builder = _LayerGraphBuilder(depth, build_cost_estimator(model.net, model.in_shape, tokens))
         builder.add_node("input", "input", model.in_shape, ())
         builder.add_layer(model.net, model.in_shape, "", (0,), 0)
         if len(builder.layers) <= MAX_LAYERS:
@@ -36,9 +38,10 @@ class _LayerGraphBuilder:
     A container layer at nesting level `depth` is shown as a single node. With `depth=None`, all are expanded.
     """
 
-    def __init__(self, depth: int | None) -> None:
+    def __init__(self, depth: int | None, estimate_cost: Callable[[Layer, Shape], Cost]) -> None:
         self.layers: list[dict[str, Any]] = []
         self._depth = depth
+        self._estimate_cost = estimate_cost
 
     def add_node(
         self, path: str, kind: str, shape: Shape, inputs: Sequence[int], parameters: int = 0, work: int = 0
@@ -63,7 +66,7 @@ class _LayerGraphBuilder:
         `sources` holds the indices of the nodes that supply the layer's inputs.
         """
         if not isinstance(layer, Container) or depth == self._depth:
-            cost = layer.estimate_cost(shape)
+            cost = self._estimate_cost(layer, shape)
             kind = config_name_of(type(layer))
             return (self.add_node(path or kind, kind, layer.out_shape(shape), sources, cost.parameters, cost.work),)
         prefix = f"{path}/" if path else ""

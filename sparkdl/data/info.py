@@ -24,6 +24,7 @@ from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_traini
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics
+from sparkdl.data.text.lengths import RowLengths
 from sparkdl.data.text.values import max_batch_rows
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class DataInfo:
         detected: Separator and value formats detected in those files, or else the number format of text labels.
         vectors: Spark ML attribute metadata of the training columns.
         profile: What a sample of the inputs shows, while a fit is planned. It is not saved.
+        lengths: The token counts of the training rows, if a transformer in the network reads them.
     """
 
     spec: DataSpec
@@ -70,6 +72,7 @@ class DataInfo:
     detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     profile: InputProfile | None = field(default=None, kw_only=True, compare=False, repr=False)
+    lengths: RowLengths | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The image columns that held paths in training, and may therefore do so in requests.
     _path_columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     _label_summary: LabelSummary = field(default=LabelSummary(), kw_only=True, compare=False, repr=False)
@@ -204,6 +207,7 @@ class DataInfo:
             "detected": dict(self.detected),
             "vectors": dict(self.vectors),
             **({"path_columns": list(self._path_columns)} if self._path_columns else {}),
+            **({"lengths": self.lengths.to_json()} if self.lengths else {}),
             **({"task": state} if (state := self.spec.task_state) is not None else {}),
         }
 
@@ -234,6 +238,7 @@ class DataInfo:
             dict(data.get("csv", {})),
             detected=dict(data.get("detected", {})),
             vectors=dict(data.get("vectors", {})),
+            lengths=RowLengths.from_json(data["lengths"]) if "lengths" in data else None,
             _path_columns=tuple(data.get("path_columns", ())),
         )
 

@@ -228,7 +228,7 @@ class _SyntheticShardReader(ShardReader):
         empty_piece = ShardFileInfo("", 0, 0, 0)
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         x, self._y = get_task(task.info, task.model.loss).draw_examples(rng, task.model, task.info)
-        self.x = x.astype(task.training.dtype)
+        self.x = x if x.dtype.hasobject else x.astype(task.training.dtype)
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         return self.x.take(index, axis=0), self._y.take(index, axis=0), None

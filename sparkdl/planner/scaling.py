@@ -143,6 +143,10 @@ def _simulate_worker_count(
     passes = (
         ComputePerUpdate(worker_rows) if settings.compute_s else mode.describe_compute_per_update(workers, worker_rows)
     )
+    waits_for_longest_row = parallel is None and not get_traits(config.strategy).has_local_updates
+    if task.info.lengths is not None and waits_for_longest_row and not settings.compute_s:
+        longest_row = task.info.lengths.estimate_longest_row(round(worker_rows * workers))
+        passes = passes._replace(rows=max(passes.rows, longest_row))
     step = conditions.step(_count_rows_per_microbatch(passes.rows, training.accumulate))
     if parallel is not None:
         mode = parallel.build_simulation(task, workers, worker_rows, step.layers)

@@ -41,7 +41,7 @@ class Auto(Strategy):
 
     @property
     def traits(self) -> StrategyTraits:
-        return StrategyTraits(is_automatic=True, suits_large_batches=True)
+        return StrategyTraits(is_automatic=True, suits_large_batches=True, balances_tokens=True)
 
     def simulated(self, workers: int) -> SimulatedStrategy:
         return AllReduce().simulated(workers)

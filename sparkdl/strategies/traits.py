@@ -35,6 +35,7 @@ class StrategyTraits(NamedTuple):
         derive_options: Returns the options, and the replicas' optimizer, for a fit and its number of replicas.
         count_replicas: Returns the number of replicas for which the default batch grows, from a fit, its workers and
             its hosts, which are 0 if unknown.
+        balances_tokens: Whether every step sums the gradients of all ranks, so that any rank may take any row.
     """
 
     is_automatic: bool = False
@@ -53,6 +54,7 @@ class StrategyTraits(NamedTuple):
     synchronize_batch_norm: Callable[[], Strategy] | None = None
     derive_options: Callable[[FitSpec, int], tuple[dict[str, Any], Optimizer]] | None = None
     count_replicas: Callable[[FitSpec, int, int], int] | None = None
+    balances_tokens: bool = False
 
 
 def get_traits(strategy: Strategy | None) -> StrategyTraits:

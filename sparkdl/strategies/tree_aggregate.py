@@ -66,7 +66,7 @@ class TreeAggregate(Strategy):
 
     @property
     def traits(self) -> StrategyTraits:
-        return StrategyTraits(is_resizable=True, suits_large_batches=True, exchange="driver")
+        return StrategyTraits(is_resizable=True, suits_large_batches=True, exchange="driver", balances_tokens=True)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)

@@ -17,6 +17,7 @@ from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.options import ReaderOptions
 from sparkdl.data.names import select_fields
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, Model
 from sparkdl.nn.transforms.features import remove_head
@@ -213,6 +214,10 @@ class TaskLifecycle:
         """Draw `data.train_rows` inputs and targets to time a step. Inputs are 0 or 1, which are also valid indices."""
         rows = data.train_rows
         x = rng.integers(0, 2, (rows, *model.in_shape))
+        if data.lengths is not None and isinstance(data.preprocess, TableEncoder):
+            texts = [at for feature, at in data.preprocess.iter_slices() if feature.column.kind.token_bytes]
+            for at in texts:  # zeros are padding
+                x[:, at] = np.arange(at.stop - at.start) < data.lengths.mean_tokens / len(texts)
         shape = model.loss.infer_prediction_shape(model.out_shape) if self.needs_label_column else data.target_shape
         if data.classes:
             return x, rng.integers(0, shape[-1], (rows, *shape[:-1]))

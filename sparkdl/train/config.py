@@ -11,6 +11,7 @@ from typing import Any, Literal, cast
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
+from sparkdl.data.shards.balance import SharedRows
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
@@ -206,6 +207,7 @@ class FitSpec:
         is_divisible: Whether the threads of a worker may each take a part of its rows through the network.
         divisor: Gives the number by which the gradient sums of a step are divided.
         step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
+        shared_rows: A copy of all training rows, if the workers divide each minibatch by tokens.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
@@ -224,6 +226,7 @@ class FitSpec:
     is_divisible: bool = field(default=True, kw_only=True)
     divisor: Divisor = field(default=Divisor(), kw_only=True, repr=False)
     step_offset: int = field(default=0, kw_only=True, repr=False)
+    shared_rows: SharedRows | None = field(default=None, kw_only=True, repr=False, compare=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:

@@ -14,13 +14,17 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl.api.training.balance import can_balance
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
+from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, EmbeddingBag, Model
-from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.containers.sequential import Container, iter_layers
+from sparkdl.nn.layers.encoders import build_cost_estimator
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.simulate.cluster import ETHERNET, OPERATIONS_PER_S
+from sparkdl.strategies import Strategy
 from sparkdl.train import FitSpec
 from sparkdl.train.divided_muon import does_dividing_pay, is_orthogonalization_divided, list_muon_matrices
 
@@ -33,7 +37,6 @@ STEP_S = 3e-4  # interpreter time of the training loop
 UPDATE_S = 2e-9  # per parameter
 ORTHOGONALIZE_S = 5e-10  # per parameter of a Muon matrix and element of its shorter side
 LOOKUP_BYTES = 8  # stored for each n-gram or entry of a sparse vector
-TOKEN_BYTES = 4
 
 HOST_MESSAGE_S = 5e-5  # the software's time for one round of an allreduce
 MESSAGE_S = {"host": HOST_MESSAGE_S, "network": HOST_MESSAGE_S + 2 * ETHERNET.alpha}
@@ -62,6 +65,7 @@ class Workload:
         shard_bytes: Size of all shards on disk.
         matrix_costs: For each matrix that Muon orthogonalizes, its size times its shorter side.
         matrix_bytes: Size of those matrices if the ranks may divide them, and otherwise 0.
+        longest_row: If minibatches are divided by tokens, the length of their longest row as a multiple of the mean.
     """
 
     steps: int
@@ -76,6 +80,7 @@ class Workload:
     shard_bytes: int
     matrix_costs: tuple[int, ...] = ()
     matrix_bytes: int = 0
+    longest_row: float = 0.0
 
     def estimate_fit_s(self, workers: int, exchange: Exchange, sync_batch_norm: bool = False) -> float:
         """Estimate the time from the first step to the last, plus the time to start more than one worker."""
@@ -84,7 +89,7 @@ class Workload:
 
     def estimate_step_s(self, workers: int, exchange: Exchange, sync_batch_norm: bool = False) -> float:
         """Estimate the time of one update."""
-        rows = math.ceil(self.batch_size / workers)
+        rows = self._count_busiest_rows(workers)
         interpreter_s = self.interpreter_s * (workers if exchange == "threads" else 1)  # threads share one lock
         minibatch_s = interpreter_s + rows * self.row_s
         if sync_batch_norm:
@@ -102,9 +107,13 @@ class Workload:
         busy_s = busy_share * step_s
         slowdown = min(MAX_SLOWDOWN, busy_s / self.estimate_step_s(workers, "rare"))
         rows_s = busy_s - slowdown * without_rows.estimate_step_s(workers, "rare")
-        rows = self.accumulate * math.ceil(self.batch_size / workers)
+        rows = self.accumulate * self._count_busiest_rows(workers)
         unexplained_s = step_s - rows_s - without_rows.estimate_step_s(workers, exchange)
         return replace(self, row_s=rows_s / rows, update_s=self.update_s + unexplained_s)
+
+    def _count_busiest_rows(self, workers: int) -> float:
+        """Return the busiest worker's part of a minibatch, in rows of the mean length."""
+        return max(math.ceil(self.batch_size / workers), self.longest_row / self.accumulate)
 
     def _estimate_muon_s(self, workers: int, exchange: Exchange) -> float:
         """Estimate Muon's orthogonalization time per step, in float64 on every rank or in float32 on one rank each."""
@@ -124,7 +133,9 @@ def estimate_start_s(workers: int, exchange: Exchange) -> float:
     return 0.0 if workers == 1 or exchange == "threads" else START_S + CONNECT_S * workers
 
 
-def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> Workload:
+def measure_workload(
+    task: FitSpec, freeze: Sequence[str], shard_bytes: int, *, strategy: Strategy | None = None
+) -> Workload:
     """Count the work of a fit whose parameters are not frozen yet. `shard_bytes` is 0 if the data was not read."""
     model = task.model
     training = task.training
@@ -132,7 +143,7 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
     layers = list(iter_layers(model.net, model.in_shape))
     columns = len(model.in_shape.parts) if isinstance(model.in_shape, Inputs) else 0
     row_bytes = shard_bytes / (info.train_rows + info.valid_rows)
-    forward_s = _estimate_forward_s(model, row_bytes)
+    forward_s = _estimate_forward_s(model, info)
     frozen = find_frozen_parameters(task, freeze)
     batch_size = min(training.batch_size, info.train_rows)
     lookups = row_bytes / LOOKUP_BYTES if any(isinstance(layer, EmbeddingBag) for layer, _ in layers) else 0.0
@@ -143,9 +154,10 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
     inference_s = validations * info.valid_rows * (forward_s + COLUMN_S * columns)
     if task.teacher is not None:  # its predictions are cached unless the rows are augmented
         passes = training.epochs if training.augment else 1
-        inference_s += passes * info.train_rows * _estimate_forward_s(task.teacher.model, row_bytes)
+        inference_s += passes * info.train_rows * _estimate_forward_s(task.teacher.model, info)
     matrices = [stack for stack in list_muon_matrices(task) if stack.segment.name not in frozen]
     matrix_values = sum(math.prod(stack.shape) for stack in matrices)
+    lengths = info.lengths if can_balance(task, strategy) else None
     return Workload(
         steps=task.total_steps,
         batch_size=batch_size,
@@ -159,16 +171,18 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
         shard_bytes=shard_bytes,
         matrix_costs=tuple(cost for stack in matrices for cost in stack.costs),
         matrix_bytes=matrix_values * np.dtype(training.dtype).itemsize if is_orthogonalization_divided(task, 1) else 0,
+        longest_row=lengths.estimate_longest_row(batch_size * training.accumulate) if lengths else 0.0,
     )
 
 
-def _estimate_forward_s(model: Model, row_bytes: float) -> float:
-    """Estimate the time of one row's forward pass. The stored size of a row tells the typical length of a text."""
-    cost = model.net.estimate_cost(model.in_shape)
-    seconds = cost.work / OPERATIONS_PER_S + ACTIVATION_S * max(0, cost.moved - cost.parameters)
-    layers = iter_layers(model.net, model.in_shape)
-    max_tokens = sum(shape[0] for layer, shape in layers if layer.skips_padding)
-    return seconds * min(1.0, row_bytes / TOKEN_BYTES / max_tokens) if max_tokens and row_bytes else seconds
+def _estimate_forward_s(model: Model, info: DataInfo) -> float:
+    """Estimate the time of the forward pass for a row of the mean length."""
+    costs = [model.net.estimate_cost(model.in_shape)]
+    if info.lengths is not None:
+        estimate_cost = build_cost_estimator(model.net, model.in_shape, info.lengths.mean_tokens)
+        layers = iter_layers(model.net, model.in_shape)
+        costs = [estimate_cost(layer, shape) for layer, shape in layers if not isinstance(layer, Container)]
+    return sum(cost.work / OPERATIONS_PER_S + ACTIVATION_S * max(0, cost.moved - cost.parameters) for cost in costs)
 
 
 def _estimate_exchange_s(nbytes: float, workers: int, exchange: Exchange) -> float:

@@ -17,6 +17,7 @@ from sparkdl.data.spec import TAGGING as NAME
 from sparkdl.data.step_labels import measure_lists
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
+from sparkdl.inputs import BAG_ENTRY
 from sparkdl.nn import Layer, Loss, Model, PerStep
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
@@ -54,6 +55,13 @@ class Tagging(PositionClasses):
         prefixed = [tag for tag in map(str, data.classes) if PREFIXED.fullmatch(tag)]
         has_entities = any("-" in tag or OUTSIDE in data.classes for tag in prefixed)
         return (EntityF1(), Accuracy()) if has_entities else ()
+
+    def draw_examples(self, rng: np.random.Generator, model: Model, data: DataInfo) -> tuple[Array, Array]:
+        if data.lengths is None:
+            return super().draw_examples(rng, model, data)
+        words = np.ones(round(data.lengths.mean_tokens), BAG_ENTRY)  # of one token each
+        x = np.array([[words.tobytes()]] * data.train_rows, object)
+        return x, rng.integers(0, len(data.classes), (len(x), len(words)))
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return StepDecoder(shape, data=data)

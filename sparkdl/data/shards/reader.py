@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo, encode_out_of_fold
+from sparkdl.data.shards.balance import SharedRows
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.memory_limit import limit_cache_bytes
 from sparkdl.data.shards.shard import Decode, RawRowArrays, Shard, ShardFileInfo, ShardHandle
@@ -88,6 +89,10 @@ class ShardReader:
             return batch
         rows = self._train_shard.gather(index)
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
+
+    def read_shared_batch(self, shared: SharedRows, index: Array) -> Batch:
+        """Read and preprocess the training rows with these indices in the whole dataset."""
+        return self._preprocess(shared.gather(index)) if len(index) else self._make_empty_batch()
 
     def read_augmented_batch(self, index: Array, augment: Decode) -> Batch:
         """Read training rows, let `augment` decode and change their features and labels, and preprocess them."""

@@ -107,6 +107,7 @@ def build_data_info(
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
         detected={"columns": {spec.label: label_format}} if label_format else {},
+        lengths=None if stats.table is None else stats.table.summarize_lengths(),
         _path_columns=packing._path_columns,
         _label_summary=_summarize_labels(stats, spec, labels, sum(valid)),
         _target_sample=None if stats.target_sample is None else stats.target_sample.feature_matrix,

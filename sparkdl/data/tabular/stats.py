@@ -15,7 +15,8 @@ from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.kinds.base import ColumnStats, EncodedCategories, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import PretrainedKind
 from sparkdl.data.tabular.vocabulary import ValueCounts
-from sparkdl.data.text.values import TRUNCATED, split_row_bytes_by_column
+from sparkdl.data.text.lengths import RowLengths, count_tokens
+from sparkdl.data.text.values import SIZE, TRUNCATED, split_row_bytes_by_column
 
 
 class TableStats:
@@ -32,6 +33,8 @@ class TableStats:
         codes: Corrections to `counts` by hash code, for duplicate rows that moved between training and validation.
         missing: Number of missing values in each column.
         truncated: Number of values in each variable-length column that were too long.
+        tokens: Number of rows with each token count, if a transformer in the network reads a column.
+        bytes: Stored size of the rows' features.
     """
 
     def __init__(self, numbers: int = 0) -> None:
@@ -44,6 +47,8 @@ class TableStats:
         self.codes: dict[str, ValueCounts] = {}
         self.missing = Counter[str]()
         self.truncated = Counter[str]()
+        self.tokens = Counter[int]()
+        self.bytes = 0
 
     @classmethod
     def create_empty(cls, columns: Sequence[TableColumn]) -> TableStats:
@@ -67,6 +72,9 @@ class TableStats:
         (N,), the rows are also sampled.
         """
         self.rows += sign * len(x)
+        self.bytes += sign * x.nbytes
+        if any(column.kind.token_bytes for column in columns):
+            (self.tokens.update if sign > 0 else self.tokens.subtract)(count_tokens(columns, x).tolist())
         self.moments.add(_stack_numbers(columns, x), w, sign)
         if h is not None and sign > 0:
             self.add_to_samples(columns, x, h, w)
@@ -83,6 +91,7 @@ class TableStats:
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), sign=sign)
             if column.is_variable_length:
                 self.truncated[column.name] += sign * int(stored[:, TRUNCATED].sum())
+                self.bytes += sign * int(stored[:, SIZE].sum())
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] += sign * int(np.count_nonzero(empty))
 
@@ -110,6 +119,11 @@ class TableStats:
         """Return the (value, count) table of a categorical column, most frequent first."""
         return self.counts[name].to_sorted_table(self.codes.get(name))
 
+    def summarize_lengths(self) -> RowLengths | None:
+        """Return the sizes of the rows, or None if they have no tokens."""
+        counted = dict(+self.tokens)
+        return RowLengths(counted, self.bytes / self.rows) if any(counted) else None
+
     def _split_by_column(self, columns: Sequence[TableColumn]) -> Iterator[ColumnStats]:
         """Yield the statistics of each column."""
         joint = zip(*(v[:, None] for v in self.moments.mean_std()), self.sample.feature_matrix.T, strict=True)
@@ -127,6 +141,8 @@ class TableStats:
     def merge(self, other: TableStats) -> None:
         """Add the statistics of `other`, in place."""
         self.rows += other.rows
+        self.bytes += other.bytes
+        self.tokens.update(other.tokens)
         self.truncated.update(other.truncated)
         self.moments.merge(other.moments)
         self.sample.merge(other.sample)
@@ -153,6 +169,8 @@ class TableStats:
             "codes": {name: counts.to_json() for name, counts in self.codes.items()},
             "missing": self.missing,
             "truncated": self.truncated,
+            "tokens": list(self.tokens.items()),
+            "bytes": self.bytes,
         }
 
     @classmethod
@@ -160,6 +178,8 @@ class TableStats:
         """Rebuild the statistics from the output of `to_json`."""
         new = cls()
         new.truncated = Counter(data["truncated"])
+        new.tokens = Counter(dict(data.get("tokens", ())))
+        new.bytes = data.get("bytes", 0)
         new.rows, new.missing = data["rows"], Counter(data["missing"])
         new.moments, new.sample = Moments.from_json(data["moments"]), RowSample.from_json(data["sample"])
         new.weights = RowSample.from_json(data["weights"])

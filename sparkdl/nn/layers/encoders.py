@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +14,15 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.graph import Graph
-from sparkdl.nn.containers.sequential import Container, NamedSublayer, Sequential, run_backward, run_forward
+from sparkdl.nn.containers.sequential import (
+    Container,
+    NamedSublayer,
+    Sequential,
+    iter_layers,
+    run_backward,
+    run_forward,
+)
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec
@@ -222,6 +230,18 @@ def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, Na
     for name, layer, shape in net.children(in_shape) if isinstance(net, Container) else ():
         encoders |= find_encoders(layer, shape, f"{prefix}{name}/")
     return encoders
+
+
+def build_cost_estimator(net: Layer, in_shape: Shape, tokens: float | None) -> Callable[[Layer, Shape], Cost]:
+    """Return a function that estimates the cost of a layer of `net`, if its text encoders together read `tokens`."""
+    encoders = sum(layer.skips_padding for layer, _ in iter_layers(net, in_shape))
+
+    def estimate_cost(layer: Layer, shape: Shape) -> Cost:
+        if tokens and encoders and (layer.skips_padding or (net.has_varying_outputs and len(shape) > 1)):
+            shape = (min(math.ceil(tokens / encoders), shape[0]), *shape[1:])
+        return layer.estimate_cost(shape)
+
+    return estimate_cost
 
 
 def find_column_encoders(net: Layer, in_shape: Shape) -> dict[str, tuple[str, str]]:

@@ -135,6 +135,7 @@ class AllReduce(PeerStrategy):
             suits_large_batches=not (is_sharded or self.sync_batch_norm) and self.compressor == Uncompressed(),
             state="one_optimizer" if self.shard_optimizer else "replicated",
             synchronize_batch_norm=lambda: replace(self, sync_batch_norm=True),
+            balances_tokens=True,
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:

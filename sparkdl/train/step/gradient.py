@@ -9,14 +9,15 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import NamedTuple
 
 import numpy as np
 
 from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
-from sparkdl.data import ShardHandle, ShardReader
+from sparkdl.data import BatchPlan, ShardHandle, ShardReader
+from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.resources import available_cpus
@@ -52,20 +53,32 @@ def _count_preloadable_rows(task: FitSpec) -> int:
     return _PRELOAD_BYTES // (8 * (math.prod(info.shape) + math.prod(info.target_shape)))
 
 
+@lru_cache(maxsize=1)  # the workers of a process need the same ones
+def _list_whole_minibatches(plan: BatchPlan, epoch: int) -> Sequence[Array]:
+    return plan.select_batch_rows(0, plan.rows, epoch)
+
+
 class ShardBatchSampler:
     """Determines which rows of one data shard each optimizer step trains on.
+
+    If the fit has `shared_rows`, the indices refer to those, and the workers divide each step's rows by tokens.
 
     Args:
         task: Description of the fit.
         part: Index of the shard.
         among: Range of the shard's training rows to use. Defaults to all.
+        worker: Index of the worker, or of the virtual worker, that trains on the rows. Defaults to `part`.
     """
 
-    def __init__(self, task: FitSpec, part: int, among: slice = slice(None)) -> None:
+    def __init__(self, task: FitSpec, part: int, among: slice = slice(None), *, worker: int | None = None) -> None:
         self._task = task
+        self._worker = part if worker is None else worker
         self._epoch = -1
         self.offset = task.info.get_shard_start_row(part)
         self.start, self.stop, _ = among.indices(task.info.train_counts[part])
+        if task.shared_rows is not None:
+            self.offset = self.start = 0
+            self.stop = task.info.train_rows
         self._batches: Sequence[Array] = ()
 
     def get_minibatch_indices(self, epoch: int, step: int) -> Sequence[Array]:
@@ -74,12 +87,19 @@ class ShardBatchSampler:
         Each accumulated minibatch is one pass, or several of nearly equal size if it exceeds `microbatch_size`.
         """
         task = self._task
-        if epoch != self._epoch:
+        if task.shared_rows is not None:
+            self._batches = _list_whole_minibatches(task.batch_plan, epoch)
+        elif epoch != self._epoch:
             batches = task.batch_plan.select_batch_rows(self.offset + self.start, self.offset + self.stop, epoch)
             self._batches = [self.start + index for index in batches]
             self._epoch = epoch
         k = task.training.accumulate
         minibatches = self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
+        if task.shared_rows is not None and minibatches:
+            rows = np.concatenate(minibatches)
+            workers = task.training.virtual_workers or len(task.info.train_counts)
+            owners = divide_by_tokens(task.shared_rows.tokens[rows], workers)
+            minibatches = np.array_split(rows[owners == self._worker], len(minibatches))
         if (most := task.training.microbatch_size) is None:
             return minibatches
         return [part for index in minibatches for part in np.array_split(index, max(1, -(-len(index) // most)))]
@@ -121,7 +141,7 @@ class ShardWorker:
         self.task = task
         self.reader = reader
         self.share = share or RowAssignment(reader.handle.part)
-        self.rows = ShardBatchSampler(task, reader.handle.part, self.share.train)
+        self.rows = ShardBatchSampler(task, reader.handle.part, self.share.train, worker=self.share.number)
         own_rows = range(self.rows.offset + self.rows.start, self.rows.offset + self.rows.stop)
         self._hooks = list(create_batch_hooks(task, own_rows))
         self.exchange = CommunicationHooks()
@@ -328,14 +348,16 @@ class ShardWorker:
         """Read training rows from the data shard and apply augmentation and the batch hooks.
 
         Args:
-            index: Row indices (N,) within the shard.
+            index: Row indices (N,) within the shard, or within the fit's `shared_rows` if it has any.
             epoch: Epoch number, counted from 0.
 
         Returns:
             Inputs, targets, sample weights (or None), and a function that replaces the model's loss (or None).
         """
         rows = self.rows.offset + index
-        if self.task.training.augment:
+        if self.task.shared_rows is not None:
+            batch = Minibatch(*self.reader.read_shared_batch(self.task.shared_rows, index))
+        elif self.task.training.augment:
             batch = Minibatch(*self.reader.read_augmented_batch(index, partial(self.task.augmenter, rows, epoch)))
         else:
             batch = Minibatch(*self.reader.read_training_batch(index))

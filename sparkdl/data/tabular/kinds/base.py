@@ -115,6 +115,11 @@ class Kind:
         return getattr(self, "length", None)
 
     @property
+    def token_bytes(self) -> int:
+        """The stored size of a token, or 0 unless a transformer in the network reads the column."""
+        return 0
+
+    @property
     def has_vocabulary(self) -> bool:
         """Whether `fit` needs the counts of the `EncodedCategories` that `read` returns."""
         return False

@@ -75,6 +75,10 @@ class PretrainedKind(VariableLengthKind):
         return bool(self.encoder) and not self.is_fine_tuned
 
     @property
+    def token_bytes(self) -> int:
+        return np.dtype(self._tuned_dtype).itemsize if self.is_fine_tuned and self.modality != "image" else 0
+
+    @property
     def is_loaded(self) -> bool:
         """Whether the pretrained encoder has been loaded and attached to this column type."""
         return "_loaded" in vars(self)

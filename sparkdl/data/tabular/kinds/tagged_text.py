@@ -38,6 +38,10 @@ class TaggedText(Text):
         if not self.is_fine_tuned:
             raise InvalidValueError(f'A tagged text needs an encoder, with tune "full" or "lora"; got {self.tune!r}.')
 
+    @property
+    def token_bytes(self) -> int:
+        return BAG_ENTRY.itemsize
+
     def _get_load_options(self) -> dict[str, Any]:
         return super()._get_load_options() | {"head": "words"}
 

@@ -1,0 +1,66 @@
+"""Copying the training rows to all workers, which then divide each minibatch by tokens."""
+
+from __future__ import annotations
+
+import logging
+import math
+import operator
+from dataclasses import replace
+from typing import cast
+
+import pyarrow as pa
+
+from sparkdl.backends import Backend, Shards
+from sparkdl.data import ShardHandle
+from sparkdl.data.shards.balance import SharedRows
+from sparkdl.data.shards.regroup import read_shard_blocks
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.vision.augmenter import find_tuned_images
+from sparkdl.defaults.balance import BALANCE
+from sparkdl.nn import BatchNorm
+from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.traits import get_traits, is_built_in
+from sparkdl.train import FitSpec
+
+log = logging.getLogger(__name__)
+
+RESULT_MARGIN = 4  # on the size of the features, for the labels and for Spark's serialization
+
+
+def can_balance(task: FitSpec, strategy: Strategy | None) -> bool:
+    """Return whether the workers of a fit divide its minibatches by tokens."""
+    info = task.info
+    rules = BALANCE.select(info.spec)
+    if info.lengths is None or not rules.least_rows <= info.train_rows <= rules.most_bytes / info.lengths.row_bytes:
+        return False
+    if task.training.batch_size * task.training.accumulate < rules.least_batch:
+        return False
+    # Images and batch normalization need equal numbers of rows instead.
+    layers = iter_layers(task.model.net, task.model.in_shape)
+    if find_tuned_images(info) or any(isinstance(layer, BatchNorm) for layer, _ in layers):
+        return False
+    # Virtual workers promise the same weights under every strategy that has them.
+    return is_built_in(strategy) and (get_traits(strategy).balances_tokens or bool(task.training.virtual_workers))
+
+
+def share_rows(task: FitSpec, strategy: Strategy, shards: Shards, backend: Backend) -> FitSpec:
+    """Return the fit with a copy of all training rows, if its workers divide the minibatches by tokens."""
+    info = task.info
+    if info.lengths is None or not can_balance(task, strategy):
+        return task
+    needed = math.ceil(RESULT_MARGIN * info.train_rows * info.lengths.row_bytes)
+    if needed > (limit := backend.max_result_bytes or math.inf):
+        log.warning(
+            "To divide minibatches by tokens, spark.driver.maxResultSize must be at least %d bytes; got %d. Raise it, "
+            "or each step waits for the worker with the longest rows.",
+            needed,
+            limit,
+        )
+        return task
+    batches = backend.tree_aggregate(shards, _read_training_rows, operator.add, 1)
+    return replace(task, shared_rows=SharedRows.from_batches(batches, cast(TableEncoder, info.preprocess).columns))
+
+
+def _read_training_rows(handle: ShardHandle) -> list[pa.RecordBatch]:
+    return [block.rows for block in read_shard_blocks([handle]) if not block.valid]

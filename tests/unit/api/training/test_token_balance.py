@@ -1,0 +1,280 @@
+"""Workers divide each minibatch by tokens, and plans follow the real lengths of the texts."""
+
+import json
+import operator
+import shutil
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import nn
+from sparkdl.api.training.balance import can_balance, share_rows
+from sparkdl.api.training.dataset import read_data
+from sparkdl.api.training.plan import plan_for_data, plan_training
+from sparkdl.api.training.request import resolve_arguments
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.workers import describe_cluster
+from sparkdl.backends.base import TaskSlots
+from sparkdl.config import from_dict
+from sparkdl.dashboard.metadata import describe_fit
+from sparkdl.data import DataInfo, ShardReader, Text
+from sparkdl.data.shards.balance import divide_by_tokens
+from sparkdl.data.text.lengths import RowLengths
+from sparkdl.inputs import BAG_ENTRY
+from sparkdl.planner.conditions import build_cluster_profile_from_config
+from sparkdl.planner.local_step import StepTime, measure_step_time
+from sparkdl.planner.scaling import simulate_worker_counts
+from sparkdl.strategies import AllReduce, Auto, Gossip, ModelAveraging, TreeAggregate
+from sparkdl.tasks.registry import get_task
+from sparkdl.train import Callback, ShardWorker, Training
+from tests.support.pretrained import GOLDEN, WORDS
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+BERT = str(GOLDEN / "bert")
+ROWS = 1024
+BATCH = 64
+STEPS = ROWS // BATCH
+RNG = np.random.default_rng(0)
+LENGTHS = np.minimum(2 + RNG.geometric(0.25, ROWS), 12)  # words, of one token each
+LISTS = [RNG.choice(WORDS, length).tolist() for length in LENGTHS]
+TABLE = pa.table(
+    {
+        "text": list(map(" ".join, LISTS)),
+        "other": list(map(" ".join, LISTS[::-1])),
+        "words": LISTS,
+        "tags": [[word[0] for word in words] for words in LISTS],
+        "label": [words[0] for words in LISTS],
+        "weight": RNG.uniform(0.5, 1.5, ROWS),
+    }
+)
+CASES = {
+    "texts": (BERT, {"features": ["text"], "label": "label"}),
+    "pairs": (BERT, {"features": ["text", "other"], "label": "label"}),
+    "tagger": (BERT, {"features": ["words"], "label": "tags", "task": "tagging"}),
+    "answers": (str(GOLDEN / "llama"), {"features": ["text"], "label": "label"}),
+    "column": ("tabular", {"features": ["weight", "text"], "label": "label", "columns": {"text": Text(BERT, "lora")}}),
+}
+
+
+@contextmanager
+def open_fit(case, workers, data=TABLE, **spec):
+    """Yield the request, the dataset and the plan of a fit."""
+    net, columns = CASES[case]
+    settings = FitSettings(net, training=Training(epochs=2, batch_size=BATCH))
+    request = resolve_arguments(data, {**columns, "valid_fraction": 0.0, **spec}, settings, workers=workers)
+    with read_data(request) as dataset:
+        yield dataset.complete_request(request), dataset, plan_training(request, dataset)
+
+
+def count_input_tokens(x, task):
+    if x.dtype.hasobject:
+        return np.array([len(text) // BAG_ENTRY.itemsize for text in x[:, 0]], int)
+    texts = [at for feature, at in task.info.preprocess.iter_slices() if feature.column.name != "weight"]
+    return sum(np.count_nonzero(x[:, at], axis=1) for at in texts)
+
+
+def read_epoch(shared, handle):
+    """Return one worker's rows in each step of the second epoch, as pairs of their content and their token count."""
+    task = shared.value
+    steps = []
+    with closing(ShardWorker(task, ShardReader(handle, task.info))) as worker:
+        for step in range(task.steps_per_epoch):
+            (index,) = worker.rows.get_minibatch_indices(1, step)
+            x, y, _, _ = worker.load_training_batch(index, 1)
+            contents = (repr((a.tolist(), b.tolist())) for a, b in zip(x, y, strict=True))
+            steps.append(list(zip(contents, count_input_tokens(x, task).tolist(), strict=True)))
+    return [steps]
+
+
+def read_minibatches(task, dataset):
+    """Return each step's sorted rows, and the tokens (workers, steps)."""
+    with dataset.backend.share(task) as shared:
+        by_worker = dataset.backend.tree_aggregate(dataset.shards, partial(read_epoch, shared), operator.add, 1)
+    minibatches = [sorted(row for rows in parts for row in rows) for parts in zip(*by_worker, strict=True)]
+    return minibatches, np.array([[sum(tokens for _, tokens in rows) for rows in steps] for steps in by_worker])
+
+
+def check_balance(dataset, plan):
+    own_rows, own_tokens = read_minibatches(plan.fit_spec, dataset)
+    task = share_rows(plan.fit_spec, plan.strategy, dataset.shards, dataset.backend)
+    rows, tokens = read_minibatches(task, dataset)
+    assert rows == own_rows
+    assert sum(map(len, rows)) == ROWS
+    assert tokens.sum() == pytest.approx(ROWS * task.info.lengths.mean_tokens)
+    assert tokens.mean() / tokens.max(axis=0).mean() > 0.97 > own_tokens.mean() / own_tokens.max(axis=0).mean()
+
+
+def test_the_longest_remaining_row_goes_to_the_worker_with_the_fewest_tokens():
+    assert divide_by_tokens(np.array([2, 9, 3, 5, 4]), 3).tolist() == [1, 0, 2, 1, 2]
+    assert divide_by_tokens(np.array([7, 8]), 3).tolist() == [1, 0]
+    assert np.bincount(divide_by_tokens(np.zeros(6, int), 3)).tolist() == [2, 2, 2]
+
+
+@pytest.mark.quick_sample
+@pytest.mark.parametrize("case", CASES)
+def test_workers_get_equal_tokens_of_unchanged_minibatches(case):
+    with open_fit(case, 6) as (_, dataset, plan):
+        check_balance(dataset, plan)
+
+
+def test_workers_on_spark_get_equal_tokens_and_train_as_threads_do(spark):
+    frame = spark.createDataFrame(TABLE.select(["text", "label"]).to_pandas())
+    with open_fit("texts", 2, frame) as (_, dataset, plan):
+        check_balance(dataset, plan)
+    # Dropout masks follow the worker, so the weights depend on the division.
+    np.testing.assert_allclose(fit(frame, workers=2).params, fit(workers=2).params, atol=1e-4)
+
+
+def fit(data=TABLE, net=BERT, spec=None, training=None, **options):
+    spec = {"valid_fraction": 0.0, **(spec or CASES["texts"][1])}
+    training = {"epochs": 1, "batch_size": BATCH, "int8": False, "dashboard": False, **(training or {})}
+    return sparkdl.fit(data, net, spec, training=training, optimizer={"name": "sgd", "lr": 0.1}, **options)
+
+
+@pytest.mark.long
+def test_a_fit_divides_by_tokens_and_trains_as_one_worker_does(tmp_path, monkeypatch):
+    folder = shutil.copytree(BERT, tmp_path / "bert")
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(
+        json.dumps(config | {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0})
+    )
+    tokens = np.zeros(5, int)
+    load = ShardWorker.load_training_batch
+
+    def count(worker, index, epoch):
+        batch = load(worker, index, epoch)
+        tokens[worker.share.number] += np.count_nonzero(batch.x)
+        return batch
+
+    options = {"net": str(folder), "training": {"batch_size": 50, "accumulate": 2, "microbatch_size": 4}}
+    options["spec"] = {**CASES["texts"][1], "weight": "weight"}
+    alone = fit(workers=1, **options)
+    monkeypatch.setattr(ShardWorker, "load_training_batch", count)
+    divided = fit(workers=5, **options)
+    assert tokens.sum() == (LENGTHS + 2).sum()
+    assert tokens.max() < 1.02 * tokens.mean()
+    np.testing.assert_allclose(divided.params, alone.params, atol=1e-4)
+
+
+class Interrupt(Callback):
+    def step_end(self, run, logs):
+        if run.step == STEPS + 3:
+            run.stop("interrupted")
+
+
+@pytest.mark.long
+def test_resuming_is_bitwise(tmp_path):
+    options = {"workers": 3, "strategy": AllReduce(), "training": {"epochs": 2}}
+    first = fit(checkpoints=tmp_path, callbacks=[Interrupt()], **options)
+    resumed = fit(checkpoints=tmp_path, **options)
+    assert 0 < resumed.updates == 2 * STEPS - first.updates
+    assert resumed.params.tobytes() == fit(**options).params.tobytes()
+
+
+@pytest.mark.long
+def test_the_groups_of_text_pairs_do_not_depend_on_the_worker_count():
+    spec = {"features": ["text", "other"], "task": "text_pairs", "columns": {"text": Text(BERT, "lora")}}
+    options = {"net": "tabular", "spec": spec, "loss": nn.InBatchContrastive(group_size=16)}
+    alone, divided = (fit(workers=workers, **options) for workers in (1, 3))
+    assert (
+        fit(workers=1, **options | {"spec": spec | {"defaults_version": 9}}).params.tobytes() != alone.params.tobytes()
+    )
+    assert alone.params.tobytes() == divided.params.tobytes()
+
+
+@pytest.fixture(scope="module")
+def texts():
+    with open_fit("texts", 1) as opened:
+        yield opened
+
+
+def test_only_synchronous_fits_with_enough_rows_of_bounded_size_are_balanced(texts):
+    task = texts[2].fit_spec
+    info = task.info
+    assert all(can_balance(task, strategy) for strategy in (Auto(), AllReduce(), TreeAggregate()))
+    custom = type("Custom", (AllReduce,), {})()
+    assert not any(can_balance(task, strategy) for strategy in (ModelAveraging(), Gossip(), custom))
+    normalized = nn.Sequential([task.model.net, nn.BatchNorm()])
+    for changes in (
+        {"info": replace(info, spec=replace(info.spec, defaults_version=9))},
+        {"info": replace(info, train_counts=(999,))},
+        {"info": replace(info, train_counts=(10**7,))},
+        {"training": replace(task.training, batch_size=32)},
+        {"model": nn.Model(normalized, task.model.loss, task.model.in_shape)},
+    ):
+        assert not can_balance(replace(task, **changes), AllReduce()), changes
+
+
+def test_rows_that_the_driver_may_not_receive_stay_in_their_shards(texts, caplog):
+    _, dataset, plan = texts
+    task = share_rows(plan.fit_spec, plan.strategy, dataset.shards, SimpleNamespace(max_result_bytes=1000))
+    assert task.shared_rows is None
+    assert "spark.driver.maxResultSize" in caplog.text
+
+
+def test_lengths_count_the_training_rows_and_are_saved():
+    copies = pa.concat_tables([TABLE[:40]] * 5)  # some of which move between the splits
+    with open_fit("texts", 3, copies, valid_fraction=0.3) as (_, dataset, _):
+        info = dataset.shards.info
+        readers = [ShardReader(handle, info) for handle in dataset.shards.handles]
+        x = np.concatenate([x for reader in readers for x, _, _ in reader.iter_training_batches(100)])
+    assert info.lengths.rows_by_tokens == dict(
+        zip(*np.unique(np.count_nonzero(x, axis=1), return_counts=True), strict=True)
+    )
+    assert info.lengths.row_bytes == pytest.approx(24 + 4 * info.lengths.mean_tokens)
+    assert DataInfo.from_json(json.loads(json.dumps(info.to_json()))).lengths == info.lengths
+
+
+def test_the_expected_longest_row():
+    lengths = RowLengths({1: 3, 9: 1}, 0.0)
+    assert lengths.estimate_longest_row(1) == pytest.approx(1)
+    assert lengths.estimate_longest_row(2) == pytest.approx((9 / 16 * 1 + 7 / 16 * 9) / 3)
+
+
+@pytest.mark.quick_sample
+@pytest.mark.parametrize("case", ["texts", "pairs", "tagger", "column"])
+def test_the_report_and_the_timed_steps_have_the_mean_length(case):
+    with open_fit(case, 1) as (_, _, plan):
+        task = plan.fit_spec
+    mean = (LENGTHS + 2).mean() * (2 if case == "pairs" else 1)
+    x, _ = get_task(task.info).draw_examples(np.random.default_rng(0), task.model, task.info)
+    assert count_input_tokens(x, task) == pytest.approx(mean, abs=2)
+    assert measure_step_time(task, 2).gradient_s > 0
+    (encoder,) = nn.layers.encoders.find_encoders(task.model.net, task.model.in_shape).values()
+    (node,) = (node for node in describe_fit(task.model, task.info, {})["network"] if node["kind"] == "text_encoder")
+    assert node["work"] == encoder.layer.estimate_cost((int(np.ceil(mean)),)).work
+
+
+def choose_workers(texts, rows, batch_size, slots, lengths):
+    """Return the automatic worker count for rows with these token counts."""
+    request, dataset, _ = texts
+    training = replace(request.settings.training, batch_size=batch_size)
+    request = replace(request, workers=0, settings=replace(request.settings, training=training))
+    info = replace(dataset.shards.info, train_counts=(rows,), lengths=RowLengths(lengths, 100.0))
+    strategy, most = request.strategy.plan(0, TaskSlots(slots))
+    return plan_for_data(request, info, describe_cluster(request, strategy, most, TaskSlots(slots))).workers
+
+
+def test_the_worker_count_takes_all_slots_unless_the_longest_row_limits_a_step(texts, monkeypatch):
+    monkeypatch.setattr("sparkdl.api.training.workload.OPERATIONS_PER_S", 3e7)  # a token takes as long as in MiniLM
+    even = {12: 1, 24: 1}
+    assert choose_workers(texts, 10_000, 256, 64, even) == 64
+    assert choose_workers(texts, 100_000, 1024, 256, even) == 256
+    # The longest row is about 8 times the mean, so 32 workers finish with it.
+    assert choose_workers(texts, 10_000, 256, 256, {3: 29, 32: 1}) == 32
+
+
+def test_simulated_steps_wait_for_the_longest_row(texts):
+    task = texts[2].fit_spec
+    task = replace(task, info=replace(task.info, lengths=RowLengths({1: 3, 13: 1}, 100.0)))
+    config = from_dict({"data": {"train": "none", "features": ["text"], "label": "label"}})
+    conditions = build_cluster_profile_from_config(config, task)._replace(step=lambda rows: StepTime(float(rows)))
+    estimates = simulate_worker_counts(conditions, "allreduce", config, task, [8, 64])
+    assert [estimate.local_step_s for estimate in estimates] == [8, round(13 / 4)]
