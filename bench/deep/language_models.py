@@ -5,7 +5,6 @@ python -m bench.deep.language_models loss       # test loss after the same rows,
 python -m bench.deep.language_models generate   # greedy answers and their CPU time; 3 minutes
 python -m bench.deep.language_models start      # time to the first step, against an imported PEFT module; 3 minutes
 python -m bench.deep.language_models memory     # each Spark worker's private and shared memory; 2 minutes
-python -m bench.deep.language_models scale      # simulated speedup on 256 slots at 10 Gbit/s; 3 minutes
 """
 
 from __future__ import annotations
@@ -33,11 +32,7 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from bench.data.folder import require_data
-from bench.scaling._cluster import BIT_S, CORES_PER_HOST, WITHIN_HOST, describe_link
 from sparkdl.apps.text.language_models import BATCH, RATES
-from sparkdl.simulate import AllreduceSimulator, Cluster, ComputeTimeModel
-from sparkdl.simulate.base import SimulationInputs
-from sparkdl.simulate.exchange import simulate_synchronous_training
 from sparkdl.train import Callback, TrainState
 from sparkdl.train.step import allocator
 
@@ -45,8 +40,6 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LR = RATES.lora * 384 / 576  # the default for this width
 SIDES = ("peft", "float32", "int8")
 RIVAL_PASS = 8  # rows, which is faster than 16
-SLOTS = 256
-PREFIX = 26  # tokens of the system prompt, which a pass computes once
 
 
 class FirstSteps(Callback):
@@ -249,38 +242,12 @@ def show_memory(sides: list[str]) -> None:
             fit(spark.createDataFrame(read(16)), WorkerMemory(3), 2, batch_size=2, int8=side == "int8")
 
 
-def simulate_scaling(sides: list[str]) -> None:
-    """Simulate steps from measured ones, which wait for the worker with the longest rows."""
-    _, tokenizer = load_rival()
-    lengths = tokenize(read(4096), tokenizer)["attention_mask"].sum(1).numpy()
-    cluster = Cluster(SLOTS, describe_link(BIT_S), CORES_PER_HOST, WITHIN_HOST)
-    passes = {}
-    for rows in (8, 4):
-        timer = FirstSteps(17)
-        model = fit(read(17 * rows), timer, batch_size=rows)
-        passes[rows] = np.diff(timer.cpu)
-    nbytes = 4 * sum(s.stop - s.start for s in model.model.layout.segments if "lora" in s.name)
-    row_s = passes[8].mean() / 8  # a worker takes any larger batch in passes of 8 rows
-    for rows, count in ((4, 1), (8, 1), (8, 2), (8, 4)):
-        seconds = passes[rows]
-        # The few timed steps could understate the spread, so that of the rows' own tokens is its lower bound.
-        spread = max(seconds.std(ddof=1) / seconds.mean(), lengths.std() / (lengths.mean() - PREFIX) / np.sqrt(rows))
-        compute = ComputeTimeModel(count * float(seconds.mean()), "lognormal", float(spread / np.sqrt(count)))
-        inputs = SimulationInputs(cluster, compute, nbytes, 40, np.random.default_rng(0))
-        step_s = simulate_synchronous_training(inputs, [AllreduceSimulator("ring", cluster, nbytes)], 1).seconds / 40
-        batch = SLOTS * rows * count
-        print(
-            f"batch {batch}: {step_s:.2f} s per step with {nbytes / 1e6:.1f} MB, speedup {batch * row_s / step_s:.0f}"
-        )
-
-
 PARTS = {
     "speed": compare_speed,
     "loss": compare_loss,
     "generate": compare_generation,
     "start": compare_start,
     "memory": show_memory,
-    "scale": simulate_scaling,
 }
 
 

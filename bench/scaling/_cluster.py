@@ -1,4 +1,4 @@
-"""Simulated fits on 16 hosts of 16 cores for workers.py, from step times that are measured on real rows."""
+"""Simulated fits on 16 hosts of 16 cores, from step times that are measured on real rows."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from sparkdl.api.training.workload import Workload, estimate_start_s, measure_wo
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
 from sparkdl.data import ShardReader
-from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.optim.muon import Ranks
 from sparkdl.simulate import AllreduceSimulator, Cluster, ComputeTimeModel
 from sparkdl.simulate.base import SimulationInputs
@@ -38,14 +37,13 @@ from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.exchange import EmbeddingExchange
 
 LARGE_TABLES = ("flights", "soccer")
-MODELS = (*LARGE_TABLES, "clicks", "resnet20", "minilm")
+MODELS = (*LARGE_TABLES, "clicks", "resnet20")
 CORES_PER_HOST = 16
 BIT_S = 10e9
 PAYLOAD_SHARE = 1448 / 1514  # of an Ethernet frame; the rest is the headers of Ethernet, IP and TCP
 ROW_NUMBER_BYTES = 8
 SIMULATED_STEPS = 40
 WITHIN_HOST = LinkCost(alpha=30e-6, beta=2.5e-10, gamma=1e-10)
-MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 TIMED_S = 2.0  # per batch size, by the planner's estimate
 MIN_STEPS, MAX_STEPS = 4, 60
 WARM_UP_STEPS = 2
@@ -144,11 +142,8 @@ def load_problem(name: str, folder: Path, sample_rows: int | None = None) -> tup
         clicks = load_clicks(folder, sample_rows or 1_000_000)
         spec = replace(clicks.spec, min_category_count=1)  # the vocabulary of ten times the rows
         return clicks._replace(spec=spec), 10_000_000
-    if name == "resnet20":
-        images = sparkdl.DataSpec(["image"], "label", image="encoded", shape=(32, 32, 3), scale=1 / 255)
-        return Problem(str(require_data("cifar10/train.parquet")), None, images, "resnet20", ""), 1_000_000
-    texts = sparkdl.DataSpec(["text"], "label", columns={"text": {"kind": "text", "encoder": MINILM, "tune": "lora"}})
-    return Problem(str(require_data("banking77/train.parquet")), None, texts, "tabular", ""), 1_000_000
+    images = sparkdl.DataSpec(["image"], "label", image="encoded", shape=(32, 32, 3), scale=1 / 255)
+    return Problem(str(require_data("cifar10/train.parquet")), None, images, "resnet20", ""), 1_000_000
 
 
 @contextmanager
@@ -247,7 +242,6 @@ class Simulation:
         steps = WARM_UP_STEPS + min(max(round(TIMED_S / estimated_s), MIN_STEPS), MAX_STEPS)
         task = self.plan_short_fit(rows, worker_rows, steps).fit_spec
         task, run, _ = dataset.start.initialize_training_state(task, dataset.backend, None)
-        task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
         (handle,) = dataset.shards.handles
         rank = _TimedRank(ShardWorker(task, ShardReader(handle, task.info)), run, workers)
         read_ahead(rank.worker, 0, 0)  # the first read opens the shard and builds the encoders' indexes

@@ -8,7 +8,7 @@ ranks       Up to 64 real ranks with paced compute under `ulimit -n 256`, and th
 statistics  Bytes that reach the driver when 256 shards are written.
 retail      Accuracy of the large-batch defaults against batches of 256 rows, on the retail data.
 clicks      The same on 10 million click rows. It takes most of an hour, so it runs only if named.
-cluster     Planned fits of two large tables, click rows, ResNet-20 and MiniLM, simulated from measured step times.
+cluster     Planned fits of two large tables, click rows and ResNet-20, simulated from measured step times.
 hosts       The error of that simulation on 4 to 16 network namespaces. It needs root, so it runs only if named.
 
 Results are merged into the --json file, from which --plot draws the parts `ranks` and `cluster`.
