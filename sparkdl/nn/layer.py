@@ -433,11 +433,12 @@ def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...
     `constants` lists the names of the required attributes.
     """
     lacking = [f"{name} = ..." for name in constants if not hasattr(cls, name)]
-    lacking += [
-        f"def {name}({', '.join(inspect.signature(getattr(base, name)).parameters)})"
-        for name in vars(base)
-        if name in getattr(cls, "__abstractmethods__", ())
-    ]
+    if abstract := getattr(cls, "__abstractmethods__", ()):
+        lacking += [
+            f"def {name}({', '.join(inspect.signature(getattr(base, name)).parameters)})"
+            for name in vars(base)
+            if name in abstract
+        ]
     if lacking:
         raise InvalidTypeError(
             f"{cls.__name__} lacks {', '.join(lacking)}. See help(sparkdl.nn.{base.__name__}) for the interface."

@@ -187,7 +187,8 @@ class DecoderPass(TransformerPass):
 
     def _split_kinds(self, heads: Array) -> list[Array]:
         """Return views of the queries, keys and values in (T, heads + 2 key_heads, d)."""
-        return np.split(heads, [self.net.heads, self.net.heads + self.net.key_heads], axis=1)
+        first_value = self.net.heads + self.net.key_heads
+        return [heads[:, : self.net.heads], heads[:, self.net.heads : first_value], heads[:, first_value:]]
 
     def _rotate(self, heads: Array, direction: int) -> None:
         """Turn the queries and the keys by the angles of their positions, in place."""
@@ -235,7 +236,7 @@ class DecoderPass(TransformerPass):
     def _iter_groups(self, *arrays: Array) -> Iterator[list[Array]]:
         """For each length, yield views (samples, heads, length, d) of arrays (T, heads, d)."""
         start = 0
-        for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):
+        for length, count in self.groups:
             rows = slice(start, start + count * length)
             yield [each[rows].reshape(count, length, *each.shape[1:]).transpose(0, 2, 1, 3) for each in arrays]
             start = rows.stop

@@ -7,6 +7,7 @@ matrix directly. Attention runs once per group of equally long sequences, so it 
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
@@ -28,7 +29,9 @@ from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.ops.attention import add_bias_grad, attention, attention_grad, biased_attention
 from sparkdl.ops.embedding import embed_grad
+from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import add_matmul, matmul
+from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.scratch import allocate_aligned
 
 POOLINGS = ("mean", "cls", "max", "mean_sqrt_len_tokens", "weightedmean", "lasttoken", "mean_after_cls")
@@ -278,6 +281,7 @@ class TransformerPass:
     def __init__(self, net: PackedTransformer, lengths: Array, ctx: Ctx) -> None:
         self.net, self.lengths, self.ctx = net, lengths, ctx
         self.starts = np.cumsum(lengths) - lengths
+        self.groups = sorted(Counter(lengths.tolist()).items())  # each length, and its number of sequences
         self.norm = net.norm_layer
         self.dropout = Dropout(net.dropout)
         self.activation = _FUSED_ACTIVATIONS[net.activation]
@@ -368,11 +372,12 @@ class TransformerPass:
 
     def _apply_dense(self, p: Params, x: Array) -> Array:
         """Apply a dense layer with its LoRA adapter and its output scale, if it has them."""
-        y = self._apply_layer(Dense(p["W"].shape[1], bias="b" in p), p, x)
+        y = apply_linear(x, p["W"], p.get("b"))
+        self._save_for_backward(x)
         if self.net.lora_rank:
             low = LORA_SCALE * matmul(x, p["lora_A"])
             add_matmul(low, p["lora_B"], y)
-            self._save_for_backward((x, low))
+            self._save_for_backward(low)
         if "scale" in p:
             self._save_for_backward(y)
             return np.asarray(np.multiply(y, p["scale"], out=None if self.ctx.keep else y))
@@ -382,11 +387,13 @@ class TransformerPass:
         if "scale" in p:
             add_gradient(get_accumulator(g, "scale"), np.einsum("td,td->d", dy, self.tape.pop()))
             dy = dy * p["scale"]
-        adapter = self.tape.pop() if self.net.lora_rank else None
-        dense = Dense(p["W"].shape[1], bias="b" in p and needs_gradient(g, "b"))
-        dx = dense.backward(p, self.tape.pop(), dy, g, self.ctx._replace(dx=needs_dx))
-        if adapter is not None:
-            x, low = adapter
+        low = self.tape.pop() if self.net.lora_rank else None
+        x = self.tape.pop()
+        add_product_to_gradient(get_accumulator(g, "W"), x.T, dy)
+        if "b" in p and needs_gradient(g, "b"):
+            add_gradient(get_accumulator(g, "b"), channel_sum(dy))
+        dx = apply_linear(dy, p["W"].T) if needs_dx else dy
+        if low is not None:
             dlow = LORA_SCALE * matmul(dy, p["lora_B"].T)
             add_product_to_gradient(get_accumulator(g, "lora_B"), low.T, dy)
             add_product_to_gradient(get_accumulator(g, "lora_A"), x.T, dlow)
@@ -433,7 +440,7 @@ class TransformerPass:
         heads, length, head size).
         """
         start = 0
-        for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):
+        for length, count in self.groups:
             rows, shape = slice(start, start + count * length), (count, length, self.net.width)
             yield [view for array in packed for view in split_heads(array[rows], shape, self.net.heads)]
             start = rows.stop
