@@ -67,7 +67,9 @@ class Int8Matrix:
         w = w.reshape(math.prod(shape[:-1]), shape[-1])
         if (_compute_accumulator_bounds(w.astype(scale.dtype)) > LARGEST_SUM).any():
             return cls.quantize(w.reshape(shape) * scale)
-        strips = _pad_to_tiles(w).reshape(-1, 4, -(-w.shape[1] // COLUMNS), COLUMNS).transpose(2, 0, 3, 1)
+        padded = _pad_to_tiles(w)
+        interleaved = np.stack([padded[k::4] for k in range(4)], axis=2)  # NumPy transposes single bytes slowly
+        strips = interleaved.reshape(-1, padded.shape[1] // COLUMNS, COLUMNS, 4).transpose(1, 0, 2, 3)
         totals = w.sum(axis=0, dtype=np.int64).astype(scale.dtype)
         return cls(np.ascontiguousarray(strips).view(np.uint8), scale, totals, shape)
 

@@ -146,7 +146,7 @@ class ModelSource:
         tensors = dict[str, Array]()
         for name, entry in entries:
             if entry["dtype"] == "BF16":  # the upper half of a float32
-                values = (np.frombuffer(entry["data"], "<u2").astype(np.uint32) << 16).view(np.float32)
+                values = np.left_shift(np.frombuffer(entry["data"], "<u2"), 16, dtype=np.uint32).view(np.float32)
             elif entry["dtype"] in FLOAT_TYPES:
                 values = np.frombuffer(entry["data"], FLOAT_TYPES[entry["dtype"]]).astype(np.float32, copy=False)
             else:

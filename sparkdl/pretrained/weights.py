@@ -30,7 +30,7 @@ def from_transformers(
             )
         parts = [tensors.pop(source) for source in sources]
         padding_row = [np.zeros_like(parts[0][:1])] if name == TOKEN_TABLE else []
-        value = np.concatenate([*padding_row, *parts])
+        value = np.concatenate([*padding_row, *parts]) if padding_row or len(parts) > 1 else parts[0]
         value = value.transpose(axes) if axes else value
         if value.shape != (shape or specs[name].shape):
             raise InvalidValueError(
