@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Literal, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 from sparkdl.comm import AllGather, Transport, TransportOptions
@@ -368,6 +368,12 @@ def record_wait(backend: Backend, slots: int, seconds: float) -> None:
     """Record that the cluster has stayed at `slots` for `seconds` although more were requested."""
     if (record := getattr(backend, "record_wait", None)) is not None:
         record(slots, seconds)
+
+
+def retain_arrays(backend: Backend, value: object | None) -> AbstractContextManager[None]:
+    """Return a context in which `share` sends each array of an immutable value to an executor at most once."""
+    retain = getattr(backend, "retain", None)
+    return nullcontext() if retain is None or value is None else cast(AbstractContextManager[None], retain(value))
 
 
 def count_hosts(backend: Backend) -> int:

@@ -38,10 +38,14 @@ class ParameterSegment(NamedTuple):
 
 
 class FrozenParameters(Mapping[str, Any]):
-    """Read-only mapping from the names of frozen parameters to their values: arrays or int8-quantized matrices."""
+    """Read-only mapping from the names of frozen parameters to their values: arrays or int8-quantized matrices.
 
-    def __init__(self, values: Mapping[str, Array | Int8Matrix]) -> None:
-        self._values = {n: value if isinstance(value, Int8Matrix) else np.array(value) for n, value in values.items()}
+    Without `copy`, it refers to the given arrays, which must never change.
+    """
+
+    def __init__(self, values: Mapping[str, Array | Int8Matrix], *, copy: bool = True) -> None:
+        convert = np.array if copy else np.asarray
+        self._values = {n: value if isinstance(value, Int8Matrix) else convert(value) for n, value in values.items()}
 
     def __getitem__(self, name: str) -> Any:
         """Return a frozen parameter as a read-only view or an int8 matrix."""

@@ -33,9 +33,11 @@ from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.weights import add_divisor
 from sparkdl.api.training.workers import choose_task_count
 from sparkdl.backends import Backend, Shards
+from sparkdl.backends.base import retain_arrays
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
+from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
@@ -104,9 +106,10 @@ def train(
         ConfigError: If the memory does not suffice, or the checkpoint belongs to another run.
         TrainingError: If training fails.
     """
-    with regroup(plan, dataset) as (plan, dataset):
+    with regroup(plan, dataset) as (plan, dataset), ExitStack() as stack:
         plan.log_departures()
         fit_spec, run, writer = _initialize(plan, dataset)
+        stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
         requested = fit_spec.training.precision
         if (precision := _resolve_precision(plan, dataset, fit_spec, run.params)) != requested:
             fit_spec = with_precision(fit_spec, precision)
@@ -178,6 +181,7 @@ def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, param
     # The timing sends all weights to each worker.
     if training.dtype != "float32" or is_model_divided(fit_spec, plan.strategy):
         return training.precision
+    fit_spec = replace(fit_spec, info=drop_fine_tuned_encoder_weights(fit_spec.info))
     with _limit_blas(fit_spec, dataset.shards, dataset.backend):
         if training.precision == "auto":
             return choose_precision(fit_spec, params, dataset.shards, dataset.backend)
@@ -210,7 +214,7 @@ def finish(
     count_tasks = partial(choose_task_count, dataset.cluster, plan.workload, plan.workers)
     loop = FinishedLoop(
         plan.synchronous or plan.fit_spec,
-        fit_spec,
+        replace(fit_spec, info=drop_fine_tuned_encoder_weights(fit_spec.info)),
         plan.callbacks,
         plan.freeze,
         dataset.shards,
@@ -220,6 +224,7 @@ def finish(
         checkpoints,
         dataset.start.checkpoint is not None,
         plan.is_assessed,
+        is_model_divided(fit_spec, plan.strategy),
     )
     finisher = Finisher() if awaits_refit(fit_spec.info) else plan.finisher  # further networks train on all rows
     outcome.keep(finisher.finish(model, loop))
@@ -248,16 +253,17 @@ def train_on_shards(
     exact = task.model
     if task.training.int8:
         task = replace(task, model=quantize_frozen_weights(exact))
-    task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
-    task = add_divisor(task, shards, backend)
-    first_step = run.step
-    nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
-    loop = TrainingLoop(task, run, callbacks, checkpoints, growth=growth)
-    with _limit_blas(task, shards, backend):
-        try:
-            strategy.train(loop, shards, backend)
-        finally:
-            drop_cached_shard_workers(task)
+    with retain_arrays(backend, task.model.constants):
+        task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
+        task = add_divisor(task, shards, backend)
+        first_step = run.step
+        nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
+        loop = TrainingLoop(task, run, callbacks, checkpoints, growth=growth)
+        with _limit_blas(task, shards, backend):
+            try:
+                strategy.train(loop, shards, backend)
+            finally:
+                drop_cached_shard_workers(task)
     if _count_nonfinite(run.params) > nonfinite:
         raise TrainingError(
             f"The trained weights must be finite; after step {run.step}, {_count_nonfinite(run.params):,} of "

@@ -28,6 +28,7 @@ class FinishedLoop(NamedTuple):
         checkpoints: The writer of the loop's checkpoints, if any.
         is_resumed: Whether the loop has started from a checkpoint.
         is_assessed: Whether the model needs a calibration and a verdict, which an earlier stage may have provided.
+        is_divided: Whether each worker has held only a part of the weights.
     """
 
     planned: FitSpec
@@ -41,6 +42,7 @@ class FinishedLoop(NamedTuple):
     checkpoints: CheckpointManager | None
     is_resumed: bool
     is_assessed: bool = True
+    is_divided: bool = False
 
 
 class Finisher:
@@ -92,4 +94,6 @@ def assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bool = False)
         return model
     model = calibrate_quantiles(model, loop.fit_spec, loop.shards, loop.backend)
     loop.keep(model)
-    return add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend, is_changed=is_changed)
+    return add_verdict(
+        model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend, is_changed=is_changed, divided=loop.is_divided
+    )

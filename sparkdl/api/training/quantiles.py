@@ -16,6 +16,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import ShardHandle, ShardReader
+from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import INTERRUPTED, FitSpec, Metric, MetricSet, PartialResult
 from sparkdl.train.step.gradient import drop_cached_shard_workers
@@ -52,9 +53,10 @@ def _evaluate_on_split(
     trained: TrainedModel, metrics: Sequence[Metric], task: FitSpec, shards: Shards, backend: Backend, split: str
 ) -> dict[str, Any]:
     metric_set = MetricSet(trained.model.loss, tuple(metrics), trained.model.out_shape)
-    evaluation = replace(task, fit_id=uuid.uuid4().hex, model=trained.model, metrics=metric_set, teacher=None)
+    model, weights = refreeze(trained.model, trained.params, task.model.layout.constants)
+    evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metric_set, teacher=None)
     depth = choose_tree_depth(len(shards.handles), 8 * metric_set.accumulator_size, backend.max_result_bytes)
-    with backend.share(evaluation) as shared, backend.share(trained.params) as params:
+    with backend.share(evaluation) as shared, backend.share(weights) as params:
         evaluate = partial(evaluate_shard if split == "valid" else _evaluate_training_rows, shared, params)
         try:
             total = backend.tree_aggregate(shards, evaluate, PartialResult.add_in_place, depth)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -16,10 +16,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
-from sparkdl.backends.base import AdaptiveTimeout, Backend, Shards
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle
 from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
+from sparkdl.nn import Model
+from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.train import MetricSet
 
 MAX_LABEL_ROWS = 250_000
@@ -29,6 +32,8 @@ MIN_ROWS = 16  # also of rows that exceed the other limits
 MAX_SCORED_ROWS = 20_000
 MAX_SCORING_WORK = 1e12  # forward operations
 MAX_SCORED_VALUES = 1 << 24  # of the inputs
+MIN_SPREAD_WORK = 5e10  # forward operations, which take the driver about a second
+BYTE_WORK = 500  # forward operations that take as long as broadcasting one byte
 GATHERED_ROWS = 64
 TIMEOUT_S = 300.0
 
@@ -75,12 +80,18 @@ class _Part(NamedTuple):
 
 
 def collect_samples(
-    trained: TrainedModel, shards: Shards, backend: Backend, columns: int, metrics: MetricSet | None
+    trained: TrainedModel,
+    shards: Shards,
+    backend: Backend,
+    columns: int,
+    metrics: MetricSet | None,
+    constants: Mapping[str, Array] | None,
 ) -> dict[str, SplitSample]:
     """Sample the split "train" and, if it has rows, "valid".
 
     Features are read if `columns`, their number, is positive. With `metrics`, the model is scored on the last split.
-    The driver does that, because no worker may hold a whole partitioned model.
+    The workers do that if it repays sending the weights, of which they may have the fit's frozen `constants` already.
+    If those are None, the driver does, because no worker may hold a whole partitioned model.
     """
     info = trained.data
     width = math.prod(info.target_shape)
@@ -97,10 +108,26 @@ def collect_samples(
     parts = backend.tree_aggregate(shards, partial(_read_shard, requests), operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
     parts.sort(key=lambda part: part.shard)
     samples = {split: _merge([part for part in parts if part.split == split], info) for split in splits}
-    if metrics is not None:
-        last = requests[-1].split
-        samples[last] = samples[last]._replace(sums=_score(trained, samples[last].labels, metrics))
-    return samples
+    if metrics is None:
+        return samples
+    last = requests[-1]
+    rows = samples[last.split].labels
+    if constants is not None and len(shards.handles) > 1 and _pays_to_spread(trained, rows):
+        with backend.share((*refreeze(trained.model, trained.params, constants), info, metrics)) as shared:
+            sums = backend.tree_aggregate(shards, partial(_score_shard, shared, last), operator.add, 1)
+    else:
+        sums = _score(trained.model, trained.params, info, metrics, rows)
+    return samples | {last.split: samples[last.split]._replace(sums=sums)}
+
+
+def _pays_to_spread(trained: TrainedModel, rows: Rows) -> bool:
+    model = trained.model
+    work: float = len(rows.y) * model.net.estimate_cost(model.in_shape).work
+    if work and any(layer.skips_padding for layer, _ in iter_layers(model.net, model.in_shape)):
+        x = encode_out_of_fold(trained.data, rows.x[:MIN_ROWS])
+        work *= np.count_nonzero(x) / x.size
+    # The boundaries of the shards would change which rows a loss compares.
+    return not model.loss.compared_rows and work > max(MIN_SPREAD_WORK, BYTE_WORK * trained.params.nbytes)
 
 
 def count_scorable_rows(trained: TrainedModel) -> float:
@@ -186,13 +213,23 @@ def _select_rows(shard: Shard, offset: int, stride: int) -> Array:
     return np.arange(-offset % stride, shard.rows, stride) if stride else np.arange(0)
 
 
-def _score(trained: TrainedModel, rows: Rows, metrics: MetricSet) -> Array:
-    model = trained.model
+def _score_shard(
+    shared: BroadcastRef[tuple[Model, Array, DataInfo, MetricSet]], request: _Request, handle: ShardHandle
+) -> Array:
+    model, params, info, metrics = shared.value
+    (part,) = _read_shard([request._replace(feature_stride=0)], handle)
+    if part.targets is None:
+        return metrics.create_accumulator()
+    with np.errstate(all="ignore"):
+        return _score(model, params, info, metrics, _concatenate([part.targets], info))
+
+
+def _score(model: Model, params: Array, info: DataInfo, metrics: MetricSet, rows: Rows) -> Array:
     sums = metrics.create_accumulator()
-    step = model.loss.compared_rows or model.choose_inference_batch_size(trained.params.dtype)
+    step = model.loss.compared_rows or model.choose_inference_batch_size(params.dtype)
     for start in range(0, len(rows.y), step):
         x, y, w = (part[start : start + step] for part in rows)
-        metrics.update(sums, model.predict_raw(trained.params, encode_out_of_fold(trained.data, x)), y, w)
+        metrics.update(sums, model.predict_raw(params, encode_out_of_fold(info, x)), y, w)
     return sums
 
 

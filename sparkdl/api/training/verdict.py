@@ -46,11 +46,13 @@ def add_verdict(
     backend: Backend,
     *,
     is_changed: bool = False,
+    divided: bool = True,
     compute: Callable[[], Verdict] | None = None,
 ) -> TrainedModel:
     """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged.
 
-    `is_changed` says that the parameters have changed since the last validation. `compute` replaces the comparison.
+    `is_changed` says that the parameters have changed since the last validation, and `divided` that a worker may be
+    unable to hold them all. `compute` replaces the comparison.
     """
     if trained.stop_reason == INTERRUPTED:
         return trained
@@ -61,7 +63,7 @@ def add_verdict(
     request = get_stop_request()
     try:
         with np.errstate(all="ignore"):
-            verdict = compute() if compute else _compute_verdict(trained, task, recorded, shards, backend)
+            verdict = compute() if compute else _compute_verdict(trained, task, recorded, shards, backend, divided)
     except Exception as e:
         request.abort_if_cancelled(e)
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
@@ -85,7 +87,7 @@ def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequ
 
 
 def _compute_verdict(
-    trained: TrainedModel, task: FitSpec, recorded: Mapping[str, Any], shards: Shards, backend: Backend
+    trained: TrainedModel, task: FitSpec, recorded: Mapping[str, Any], shards: Shards, backend: Backend, divided: bool
 ) -> Verdict:
     info = task.info
     split = "valid" if info.valid_rows else "train"
@@ -104,7 +106,8 @@ def _compute_verdict(
         return _compare_with_measured_baseline(own, recorded, split, rows, chance)
     columns = own.count_leak_candidates(list_leak_candidates(info))
     metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
-    samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set)
+    constants = None if divided else task.model.layout.constants
+    samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set, constants)
     train = samples["train"]
     scored = samples[split]
     metrics = select_scalars(recorded if scored.sums is None else metric_set.results(scored.sums))

@@ -31,6 +31,7 @@ from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.errors import DataError
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
+from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train import Metric, MetricSet
@@ -101,7 +102,8 @@ def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
     rows = info.valid_rows or info.train_rows
     stride = math.ceil(rows / VERDICT_ROWS)
     metrics = loop.fit_spec.metrics
-    with loop.backend.share((Network(model.model, model.params), info, metrics)) as shared:
+    net = Network(*refreeze(model.model, model.params, loop.fit_spec.model.layout.constants))
+    with loop.backend.share((net, info, metrics)) as shared:
         sums = loop.backend.tree_aggregate(loop.shards, partial(_score_shard, shared, split, stride), operator.add, 1)
     tuned, untuned = map(metrics.results, sums)
     _, tokens, sampled = sums[0, :3]

@@ -5,14 +5,17 @@ from __future__ import annotations
 import logging
 import math
 import operator
+import threading
 import time
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from itertools import islice
 from typing import Any, TypeVar, cast
 
+import numpy as np
 from pyspark.sql import SparkSession
 
 from sparkdl._security import read_security
@@ -32,6 +35,7 @@ from sparkdl.backends.spark.partial_sums import (
     find_gaps,
     plan_empty_tree,
 )
+from sparkdl.backends.spark.retained import RetainedArrays, share_remainder
 from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
@@ -63,6 +67,7 @@ class BaseSparkBackend(ABC):
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
         self._missed_shard = False  # once a task has failed to find its shard, data locality is not relied on
+        self._retained = defaultdict[int, list[RetainedArrays]](list)  # by thread, since trials share a backend
         use_driver_python(spark)
         read_security(spark)  # from now on, `get_security` also knows a Spark Connect session
 
@@ -179,11 +184,27 @@ class BaseSparkBackend(ABC):
         return get_session_filesystem(path, self._spark)
 
     @contextmanager
-    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Broadcast `value` to the Spark tasks while the context is open.
+    def retain(self, value: Any) -> Iterator[None]:
+        """Send each large array of an immutable value at most once, whatever this thread shares in the context."""
+        scopes = self._retained[threading.get_ident()]
+        with ExitStack() as stack:
+            scopes.append(RetainedArrays(value, lambda arrays: stack.enter_context(self._broadcast(arrays))))
+            stack.callback(scopes.pop)
+            yield
 
-        Cleanup errors are only logged: if Spark has exited, as after Ctrl-C, they would hide the real exception.
-        """
+    @contextmanager
+    def share(self, value: T) -> Iterator[BroadcastRef[T]]:
+        """Broadcast `value` to the Spark tasks while the context is open."""
+        scopes = self._retained[threading.get_ident()]
+        with ExitStack() as stack:
+            if scopes and not isinstance(value, np.ndarray):
+                yield share_remainder(value, scopes, lambda rest: stack.enter_context(self._broadcast(rest)))
+            else:
+                yield stack.enter_context(self._broadcast(value))
+
+    @contextmanager
+    def _broadcast(self, value: T) -> Iterator[BroadcastRef[T]]:
+        """Only log errors of the cleanup: if Spark has exited, as after Ctrl-C, they would hide the real exception."""
         shared = self.broadcast_value(value)
         try:
             yield shared

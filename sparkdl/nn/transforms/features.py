@@ -30,7 +30,8 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     prefix, kept = f"{config_name_of(type(body))}_0/", body.declare_params(model.in_shape)
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
     net = Sequential([body, Flatten()])
-    extractor = Model(net, MSE(), model.in_shape, FrozenParameters(constants) or None, precision=model.precision)
+    frozen = FrozenParameters(constants, copy=False) or None
+    extractor = Model(net, MSE(), model.in_shape, frozen, precision=model.precision)
     values = {prefix + name: view for name, view in model.layout.view_by_name(params).items()}
     return extractor, pack_parameters(extractor, values, params.dtype)
 

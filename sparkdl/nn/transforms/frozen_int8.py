@@ -5,6 +5,7 @@ The parameter vector is unchanged, so strategies and checkpoints need no special
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from sparkdl._typing import Array
@@ -13,6 +14,9 @@ from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.quantize import MIN_DIM, list_dense_weights
 from sparkdl.ops.hadamard import RotatedInt8Matrix
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.resources import available_cpus
+
+MAX_THREADS = 8  # each holds several copies of a matrix
 
 
 @dataclass(frozen=True, eq=False)
@@ -30,12 +34,15 @@ class _RotatedTwoWayMatrix(_TwoWayMatrix, RotatedInt8Matrix):
 def quantize_frozen_weights(model: Model) -> Model:
     """Return a model with the same parameter vector, whose large frozen dense matrices are int8."""
     frozen = model.layout.constants
-    matrices = {
-        name: _quantize_both_ways(frozen[name], has_outliers)
+    outliers = {
+        name: has_outliers
         for name, has_outliers in list_dense_weights(model.net, model.in_shape)
         if name in frozen and min(frozen[name].shape) >= MIN_DIM
     }
-    return replace(model, constants=FrozenParameters({**frozen, **matrices})) if matrices else model
+    with ThreadPoolExecutor(min(MAX_THREADS, available_cpus())) as pool:
+        quantized = pool.map(_quantize_both_ways, map(frozen.get, outliers), outliers.values())
+        matrices = dict(zip(outliers, quantized, strict=True))
+    return replace(model, constants=FrozenParameters({**frozen, **matrices}, copy=False)) if matrices else model
 
 
 def _quantize_both_ways(W: Array, has_outliers: bool) -> _TwoWayMatrix:

@@ -80,6 +80,16 @@ def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | I
     return frozen_model, pack_parameters(frozen_model, model.layout.view_by_name(params), params.dtype)
 
 
+def refreeze(model: Model, params: Array, constants: Mapping[str, Array]) -> tuple[Model, Array]:
+    """Undo `unfreeze` for the parameters that still equal the `constants`, whose arrays the new model shares."""
+    views = model.layout.view_by_name(params)
+    equal = {name: value for name, value in constants.items() if name in views and np.array_equal(value, views[name])}
+    if not equal:
+        return model, params
+    frozen = replace(model, constants=FrozenParameters({**model.layout.constants, **equal}, copy=False))
+    return frozen, pack_parameters(frozen, views, params.dtype)
+
+
 def pack_parameters(model: Model, values: Mapping[str, Any], dtype: np.dtype[Any]) -> Array:
     """Copy the values of a model's parameters, by name, into a new flat vector."""
     vec = np.empty(model.layout.size, dtype)

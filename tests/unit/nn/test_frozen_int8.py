@@ -10,8 +10,10 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.backends.spark.serialization import from_file, to_bytes
 from sparkdl.nn.layers import packed_transformer
+from sparkdl.nn.transforms.features import remove_head
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.nn.transforms.quantize import quantize_model
+from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.ops.int8 import Int8Matrix
 
 SIZES = {"depth": 3, "heads": 2, "lora_rank": 2}
@@ -123,3 +125,15 @@ def test_scoring_merges_the_adapters_so_that_no_float_product_lies_between_int8_
     np.testing.assert_allclose(fused.predict_raw(merged, x), model.predict_raw(params, x), atol=1e-10)
     small, _ = quantize_model(model, params)
     assert not any("lora" in name for name in small.net.declare_params(small.in_shape))
+
+
+def test_derived_models_share_the_frozen_arrays_that_have_not_changed():
+    model, params, x = build("text", width=64)
+    frozen, rest = nn.freeze(model, params, ["*", "!*lora_?"])
+    model.layout.view_by_name(params)["dense_1/b"] += 1
+    again, own = refreeze(model, params, frozen.constants)
+    assert frozen.constants.keys() - again.constants.keys() == {"dense_1/b"}
+    np.testing.assert_allclose(again.predict_raw(own, x), model.predict_raw(params, x), atol=1e-12)
+    (table,) = (value for name, value in frozen.constants.items() if name.endswith("tokens/E"))
+    for derived in (again, quantize_frozen_weights(frozen), remove_head(frozen, rest)[0]):
+        assert any(value.base is table.base for value in derived.constants.values() if isinstance(value, np.ndarray))

@@ -24,6 +24,7 @@ from sparkdl.samplers import GridSearch
 from sparkdl.tasks.classification import Classification
 from sparkdl.tuning import distill, search
 from tests.support.browser import opened
+from tests.support.pretrained import GOLDEN
 from tests.support.rating_task import Rating
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -313,3 +314,50 @@ def test_the_card_and_the_report_show_the_uncertainty():
     model = train()
     assert "95 % interval" in model._repr_html_()
     assert "95 % interval" in model.report().html
+
+
+@pytest.fixture
+def scored_rows(monkeypatch):
+    """The number of rows in each call that scores the verdict's sample, on the driver or on a worker."""
+    counts = []
+    score = _sample._score
+
+    def count(*arguments):
+        counts.append(len(arguments[-1].y))
+        return score(*arguments)
+
+    monkeypatch.setattr(_sample, "_score", count)
+    monkeypatch.setattr(_sample, "BYTE_WORK", 0)
+    return counts
+
+
+def test_the_workers_score_a_costly_sample_as_the_driver_scores_a_cheap_one(scored_rows, monkeypatch):
+    monkeypatch.setattr(_sample, "MAX_SCORED_ROWS", 150)
+    rows = TRAIN.assign(w=TRAIN.w * (TRAIN.a < 1))
+    options = {"rows": rows, "valid": None, "spec": {"weight": "w"}, "workers": 3, "freeze": ["dense_1"]}
+    cheap = train(**options)
+    (total,) = scored_rows
+    scored_rows.clear()
+    monkeypatch.setattr(_sample, "MIN_SPREAD_WORK", 0)
+    costly = train(**options)
+    assert (len(scored_rows), sum(scored_rows)) == (3, total)
+    assert costly.verdict.metrics == pytest.approx(cheap.verdict.metrics, rel=1e-6)
+    assert costly.verdict.baseline == cheap.verdict.baseline
+
+
+def test_the_driver_scores_a_partitioned_model(scored_rows, monkeypatch):
+    monkeypatch.setattr(_sample, "MIN_SPREAD_WORK", 0)
+    train(valid=None, workers=4, strategy="model_parallel", training=ONE_STEP)
+    assert scored_rows == [len(TRAIN)]
+
+
+@pytest.mark.parametrize(("words", "calls"), [(1, 1), (28, 2)])
+def test_padding_does_not_count_toward_the_cost_of_scoring(scored_rows, monkeypatch, words, calls):
+    rows = pd.DataFrame({"text": [f"{'card ' * words}{i}" for i in range(16)], "y": ["a", "b"] * 8})
+
+    def set_limit(fit_spec):
+        padded = len(rows) * fit_spec.model.net.estimate_cost(fit_spec.model.in_shape).work
+        monkeypatch.setattr(_sample, "MIN_SPREAD_WORK", padded / 2)
+
+    sparkdl.fit(rows, str(GOLDEN / "bert"), label="y", features=["text"], workers=2, epochs=1, on_start=set_limit)
+    assert (len(scored_rows), sum(scored_rows)) == (calls, len(rows))
