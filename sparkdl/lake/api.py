@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 from typing_extensions import Never
 
 from sparkdl._compat import resolve_renamed_argument
-from sparkdl.api.training.base_models import recall_base_model
+from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.choices import names_pretrained_model
 from sparkdl.errors import ConfigError, DataError
@@ -74,7 +74,7 @@ def retrain(
     assert config.lake is not None
     partition = parse_partition_argument(as_of, config.lake, "as_of")
     spark = spark or SparkSession.builder.getOrCreate()
-    config = recall_from_registry(config)
+    config = use_registered_base(config)
     with open_lake_and_registry(config, spark, "retrain the model") as (lake, registry):
         run = RetrainRun(config, registry, lake, partition, force, from_scratch)
         return run.dry_run() if dry_run else run.run()
@@ -92,13 +92,13 @@ def load_retraining_config(config: Config | str | os.PathLike[str]) -> Config:
     return config
 
 
-def recall_from_registry(config: Config) -> Config:
+def use_registered_base(config: Config) -> Config:
     """Let the registry's model stand in for the pretrained model that `model.name` names. Start Spark first."""
     if config.registry is None or not names_pretrained_model(config.model.name):
         return config
     registry = Registry.at(config.registry.path, config.registry.name)
     version = registry.get_production_version() or registry.latest()
-    return recall_base_model(config, None if version is None else version.model_path)
+    return use_stored_base(config, None if version is None else version.model_path)
 
 
 @contextmanager
@@ -155,7 +155,7 @@ def list_partition_range(config: Config, first: str, last: str, spark: SparkSess
     kind = config.lake.type
     start = parse_partition_value(parse_partition_argument(first, config.lake, "the first partition"), kind)
     end = parse_partition_argument(last, config.lake, "the last partition")
-    with watch_jobs(spark, "list the partitions"), LakeTable(recall_from_registry(config), spark) as lake:
+    with watch_jobs(spark, "list the partitions"), LakeTable(use_registered_base(config), spark) as lake:
         seen = lake.list_partitions(end)
     partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:

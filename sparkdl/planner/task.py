@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl.api.sources import is_spark_frame
-from sparkdl.api.training.base_models import recall_base_model
+from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.api.training.dataset import apply_version, explain_preparation, prepare_spec, read_data
 from sparkdl.api.training.from_config import build_fit_settings
 from sparkdl.api.training.plan import FitPlan, plan_for_data
@@ -62,7 +62,7 @@ class _ConfiguredFit(NamedTuple):
 
 def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _ConfiguredFit:
     """Resolve a configuration's arguments, and read its data unless the settings determine the model."""
-    config = recall_base_model(config)
+    config = use_stored_base(config)
     section = config.training
     spec = config.resolve_spec()
     rows = config.data.train if data is None else data

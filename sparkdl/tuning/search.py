@@ -26,7 +26,7 @@ from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, supervise
 from sparkdl.api.torch.optimizers import convert_torch_optimization
-from sparkdl.api.training.base_models import recall_name
+from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.dataset import choose_inference
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.request import resolve_spec
@@ -161,7 +161,7 @@ def search(
     backend = resolve_renamed_argument(search, settings, "backend", backend)
     settings = convert_torch_optimization(net, settings | {"freeze": freeze})
     freeze = settings.pop("freeze")
-    trial_settings = TrialSettings.from_fit_arguments(resolve_spec(spec), recall_name(net, weights), **settings)
+    trial_settings = TrialSettings.from_fit_arguments(resolve_spec(spec), identify_base_model(net, weights), **settings)
     algorithm = (
         convert_argument_to_config(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
     )
@@ -262,7 +262,7 @@ def run_search(
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
         warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         if isinstance(model := settings.model, ModelConfig):
-            settings = replace(settings, model=replace(model, name=recall_name(model.name, weights)))
+            settings = replace(settings, model=replace(model, name=identify_base_model(model.name, weights)))
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)
         network = getattr(settings.strategy, "network", TransportOptions())

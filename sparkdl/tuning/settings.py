@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from sparkdl._typing import Label
 from sparkdl.api.torch.modules import Adapted
-from sparkdl.api.training.base_models import recall_base_model
+from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.presets import Preset, find_hyperparameter_preset
 from sparkdl.api.training.settings import (
@@ -123,7 +123,7 @@ class TrialSettings:
         Args:
             config: The parsed file. Its `model.weights` and `model.freeze` are not copied.
         """
-        config = recall_base_model(config)
+        config = use_stored_base(config)
         chosen = {name: config.get_user_specified_section(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
         return cls(

@@ -20,13 +20,17 @@ from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders
 
 
-def recall_name(name: Any, weights: Any) -> Any:
+def identify_base_model(name: Any, weights: Any) -> Any:
     """Return a network's name with its architecture, if the model in `weights` has the pretrained model of that name.
+
+    A folder that exists speaks for itself, because it may hold another model by now.
 
     Raises:
         ConfigError: If only a stored model could have explained the name, and this one does not.
     """
     if not isinstance(name, str) or name in NETWORKS or (isinstance(name, PretrainedName) and name.model_type):
+        return name
+    if os.path.isdir(os.path.expanduser(name)):
         return name
     if model_type := find_model_type(name, _read_encoders(weights)):
         return PretrainedName(name, model_type)
@@ -35,16 +39,16 @@ def recall_name(name: Any, weights: Any) -> Any:
     return name
 
 
-def recall_base_model(config: Config, weights: str | None = None) -> Config:
-    """Apply `recall_name` to a configuration. `weights` defaults to its `model.weights`."""
-    name = recall_name(config.model.name, weights or config.model.weights)
-    recalled = copy.copy(config)  # unlike `replace`, this keeps the record of which keys the user has set
-    object.__setattr__(recalled, "model", replace(config.model, name=name))
-    return recalled
+def use_stored_base(config: Config, weights: str | None = None) -> Config:
+    """Apply `identify_base_model` to a configuration. `weights` defaults to its `model.weights`."""
+    name = identify_base_model(config.model.name, weights or config.model.weights)
+    resolved = copy.copy(config)  # unlike `replace`, this keeps the record of which keys the user has set
+    object.__setattr__(resolved, "model", replace(config.model, name=name))
+    return resolved
 
 
 def _read_encoders(weights: Any) -> dict[str, Any]:
-    """Return the serialized encoders of a model in any form. A fit reports an unreadable one when it reads the rest."""
+    """Return the serialized encoders of a model in any form. An unreadable model has none."""
     if isinstance(weights, TrainedModel):
         return encoders_to_tensors(weights.data)
     if isinstance(weights, SavedWeights):

@@ -20,7 +20,7 @@ from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
-from sparkdl.api.training.base_models import recall_name
+from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.display import FitProgressDisplay, title_network
 from sparkdl.api.training.execution import Outcome, train
@@ -216,7 +216,7 @@ def fit(
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
     weights = getattr(weights, "trained", weights)  # a Spark ML model
-    net = recall_name(net, weights)
+    net = identify_base_model(net, weights)
     named = {"label": label, "features": features, "task": task}
     columns = {key: value for key, value in named.items() if value is not None}
     read_settings = partial(read_resumed_settings, to_checkpoint_plan(checkpoints))

@@ -16,7 +16,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.training._loss_groups import GROUPS, fill_groups
-from sparkdl.api.training.base_models import recall_name
+from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.presets import RECIPES
 from sparkdl.api.training.recipes.base import Recipe
@@ -104,7 +104,7 @@ def resolve_arguments(
     path = os.fspath(weights) if isinstance(weights, str | os.PathLike) else None
     given |= {"data.classes": classes, "model.weights": path, "model.freeze": patterns or None}
     decisions = [Decision(source, given)]
-    settings = _recall_network(settings, weights)
+    settings = _identify_network(settings, weights)
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
     data_spec, task = match_task_and_network(resolve_spec(spec), name_network(settings.net), is_default)
@@ -119,7 +119,7 @@ def resolve_arguments(
     data_spec, position_loss = resolve_mask_target(data, data_spec, settings.loss, settings.net)
     if data_spec.label_position:
         net = choose_position_network(data, data_spec) if is_default else settings.net
-        settings = _recall_network(replace(settings, loss=position_loss, net=net), weights)
+        settings = _identify_network(replace(settings, loss=position_loss, net=net), weights)
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
@@ -152,12 +152,12 @@ def resolve_arguments(
     )
 
 
-def _recall_network(settings: FitSettings, weights: Any) -> FitSettings:
+def _identify_network(settings: FitSettings, weights: Any) -> FitSettings:
     """Let the model in `weights` stand in for the pretrained model that is the network, if any."""
     preset: Any = settings.hyperparameter_preset
     if preset is None or preset.name in RECIPES:
         return settings
-    return replace(settings, net=replace(preset, name=recall_name(preset.name, weights)))
+    return replace(settings, net=replace(preset, name=identify_base_model(preset.name, weights)))
 
 
 def list_given_values(spec: DataSpec, settings: FitSettings, strategy: Strategy, workers: int) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.selection import OWN_TASK, SPLIT_KEYS, Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
-from sparkdl.api.training.base_models import recall_base_model, recall_name
+from sparkdl.api.training.base_models import identify_base_model, use_stored_base
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
@@ -123,7 +123,7 @@ def _declare_columns(config: Config) -> Config:
     """Give the features of a pretrained model their kind, since the readers must know which columns hold images."""
     if not names_pretrained_model(config.model.name):
         return config
-    config = recall_base_model(config)
+    config = use_stored_base(config)
     spec = declare_model_columns(config.data.spec, config.model.name or "", config.model.args)
     return _replace_section(config, "data", replace(config.data, spec=spec))
 
@@ -164,7 +164,7 @@ def _describe_overrides(
     model = table.get("model", {})
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
     network = match_name(str(model.get("name", "")), NETWORKS) or None
-    given = given._replace(network=recall_name(network, model.get("weights")))
+    given = given._replace(network=identify_base_model(network, model.get("weights")))
     if "function" in model or takes_values(LOSSES.get(match_name(str(table.get("loss", {}).get("name")), LOSSES))):
         given = given._replace(reads_label_lists=True)
     if str(keys.get("task")) in REPLACED_TASKS:

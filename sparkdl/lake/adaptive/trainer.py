@@ -192,12 +192,11 @@ class AdaptiveTrainer:
         if reason is None:
             refit = replace(state.refit, wait=max(0, state.refit.wait - 1))
             return replace(updated, state=replace(updated.state, refit=refit))
-        postponed = replace(updated, state=replace(updated.state, refit=state.refit.postpone()))
         try:
             refitted = self._refit(selection, state, reason, stale)
         except EncoderLoadError as e:
             log.warning("Keeping the updated model. A fit from scratch is due (%s), but fails: %s", reason, e.__cause__)
-            return postponed
+            return updated
         found = self.measure_recalls(selection, refitted.model, new)
         if _count_hits(found) < KEPT_RECALL * _count_hits(recalls):
             objection = "it finds fewer rows of a new class"
@@ -206,7 +205,7 @@ class AdaptiveTrainer:
         if not objection:
             return refitted
         log.info("keeping the updated model instead of the one from scratch: %s", objection)
-        return postponed
+        return replace(updated, state=replace(updated.state, refit=state.refit.postpone()))
 
     def _find_objection(self, selection: Selection, model: TrainedModel, other: TrainedModel) -> str:
         """Describe the comparison on the held-out rows, but only if `model` is probably worse than `other`."""

@@ -20,7 +20,7 @@ from sparkdl.lake.api import (
     load_retraining_config,
     open_lake_and_registry,
     parse_partition_argument,
-    recall_from_registry,
+    use_registered_base,
 )
 from sparkdl.lake.erasure.plan import Erasure, plan_erasure
 from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories
@@ -77,7 +77,7 @@ def erase(
     assert config.lake is not None
     partition = None if as_of is None else parse_partition_argument(as_of, config.lake, "as_of")
     spark = spark or SparkSession.builder.getOrCreate()
-    config = recall_from_registry(config)
+    config = use_registered_base(config)
     with open_lake_and_registry(config, spark, "erase rows from the model") as (_, registry):
         return erase_lost_rows(
             config,

@@ -9,7 +9,7 @@ from typing import Any
 
 from sparkdl._compat import upgrade_keys
 from sparkdl._text import format_suggestion
-from sparkdl.api.training.base_models import recall_base_model
+from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.config.choices import allow_model_function_import
 from sparkdl.config.stored import complete_stored_config, to_stored_form
@@ -67,7 +67,7 @@ def restore_config(config: Config, production: Version, use_current: Collection[
     try:
         allowed = allow_model_function_import(config.model).allow_code if config.model.function else ()
         restored = from_dict(table, f"the configuration of version {production.name}", allow_code=allowed)
-        return recall_base_model(restored, production.model_path), notes
+        return use_stored_base(restored, production.model_path), notes
     except ConfigError as e:
         raise ConfigError(
             f"{e} To take a section or key from the current configuration, pass --use-current KEY (use_current= in "

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pyspark.sql import SparkSession
 
 from sparkdl.api import load as load_model
-from sparkdl.api.training.base_models import recall_base_model
+from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.retraining import MonitorConfig
 from sparkdl.credentials import redact
@@ -78,8 +78,8 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
         scored = ListedSource(stored, predictions, _list_predictions(predictions, name, as_of))
         lake = ListedSource(config.lake, table, table.list_partitions(as_of))
         run_class = RUNS_BY_UNIT.get(task.evaluation_unit, MonitorRun)
-        recalled = recall_base_model(config, production.model_path)
-        run = run_class(recalled, registry, replace(status, production=production), model, scored, lake)
+        resolved = use_stored_base(config, production.model_path)
+        run = run_class(resolved, registry, replace(status, production=production), model, scored, lake)
         saved = store.read(MEASUREMENTS)
         if saved is not None and saved["type"] != stored.type:
             saved = None

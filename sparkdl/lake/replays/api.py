@@ -17,7 +17,7 @@ from pyspark.sql import SparkSession
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import RegistryConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.api import list_partition_range, recall_from_registry, retrain
+from sparkdl.lake.api import list_partition_range, retrain, use_registered_base
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.replays.result import ReplayResult, ReplayStep
 from sparkdl.lake.replays.scoring import FinishedRun, score_runs
@@ -63,7 +63,7 @@ def replay(
     """
     config = config if isinstance(config, Config) else load(os.fspath(config))
     spark = spark or SparkSession.builder.getOrCreate()
-    config = recall_from_registry(config)
+    config = use_registered_base(config)
     partitions = list_partition_range(config, first, last, spark)
     if len(partitions) < 2:
         raise DataError(f"A replay needs at least two partitions; got only {partitions[0]}. Widen the range.")

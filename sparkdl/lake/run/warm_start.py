@@ -170,8 +170,7 @@ def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> Trained
         model = fit_from_config(config, rows, overrides=overrides, **options)
     except EncoderLoadError as e:
         raise EncoderLoadError(
-            f"Training from scratch needs the pretrained model's own files, which an update does not. {e} Make the "
-            "model available again, and repeat the run. The registry's versions are unchanged."
+            f"Training from scratch needs the pretrained model's own files. {e} The registry's versions are unchanged."
         ) from e
     stop = get_stop_request()
     if stop.signal is None:
@@ -243,6 +242,7 @@ def _is_same_run(files: Files, folder: str, identity: str) -> bool:
         return False
     *data, now = json.loads(identity)
     for section, keys in now["omitted"].items():  # a user of the earlier release could only omit the newer keys
-        newer = {key: value for key, value in keys.items() if key not in before.get(section, {})}
-        before["omitted"][section] = before["omitted"].get(section, {}) | newer
+        if section not in IGNORED_SECTIONS:  # whose keys would all seem new, although their omission selects a policy
+            newer = {key: value for key, value in keys.items() if key not in before.get(section, {})}
+            before["omitted"][section] = before["omitted"].get(section, {}) | newer
     return old_data == data and complete_stored_config(before) == complete_stored_config(now)

@@ -100,6 +100,13 @@ def test_an_interrupted_run_keeps_its_checkpoints_until_the_user_changes_a_setti
     assert not folder.exists()
 
 
+def test_an_interrupted_run_drops_its_checkpoints_if_a_key_that_selects_the_policy_is_removed(tmp_path):
+    registry = Registry.at(str(tmp_path), "notes")
+    configs = from_dict(SECTIONS | {"evaluation": {"holdout": 2}}), from_dict(SECTIONS)
+    first, second = (plan_checkpoints(each, registry, None, Manifest("day", "date", ())).folder for each in configs)
+    assert first != second
+
+
 def test_a_checkpoint_ignores_that_a_newer_option_is_omitted():
     now = flatten_settings(strategy=ModelAveraging())
     old = {key: value for key, value in now.items() if key != "strategy.optimizer_state"}

@@ -11,6 +11,7 @@ import pytest
 
 import sparkdl
 from sparkdl import lake, tuning
+from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError
 from tests.support import released_registries
@@ -71,6 +72,15 @@ def test_a_relative_folder_is_not_needed_by_fits_searches_and_commands():
     require_success("train", "--data", "rows.parquet", "--label", "label", "--output", "tuned", *overrides)
     Path("job.toml").write_text('[data]\ntrain = "rows.parquet"\nfeatures = ["text"]\nlabel = "label"\n')
     require_success("train", "job.toml", "--output", "configured", *overrides)
+
+
+def test_a_folder_that_holds_another_model_by_now_is_read_again():
+    sparkdl.fit(ROWS, "bert", label="label", features=["text"], epochs=1, workers=1).save("model")
+    config = from_dict({"data": {"train": "rows.csv", "features": ["text"], "label": "label"}, "model": "bert"})
+    shutil.rmtree("bert")
+    assert use_stored_base(config, "model").resolve_spec().task_name is None
+    shutil.copytree("llama", "bert")
+    assert use_stored_base(config, "model").resolve_spec().task_name == "generation"
 
 
 def test_a_name_that_no_stored_model_has_is_unknown(spark):
