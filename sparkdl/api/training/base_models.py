@@ -1,0 +1,61 @@
+"""A stored model stands in for the pretrained model that it was made from, whose files may be gone."""
+
+from __future__ import annotations
+
+import copy
+import os
+import posixpath
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.model import TrainedModel
+from sparkdl.codec import ConfigLocation
+from sparkdl.config import Config
+from sparkdl.config.choices import NETWORKS, names_pretrained_model
+from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
+from sparkdl.fields import PretrainedName
+from sparkdl.storage.records import read_checksummed_json
+from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders
+
+
+def identify_base_model(name: Any, weights: Any) -> Any:
+    """Return a network's name with its architecture, if the model in `weights` has the pretrained model of that name.
+
+    A folder that exists speaks for itself, because it may hold another model by now.
+
+    Raises:
+        ConfigError: If only a stored model could have explained the name, and this one does not.
+    """
+    if not isinstance(name, str) or name in NETWORKS or (isinstance(name, PretrainedName) and name.model_type):
+        return name
+    if os.path.isdir(os.path.expanduser(name)):
+        return name
+    if model_type := find_model_type(name, _read_encoders(weights)):
+        return PretrainedName(name, model_type)
+    if isinstance(name, PretrainedName) and not names_pretrained_model(str(name)):
+        raise ConfigLocation("configuration", "model.name").build_choice_error(NETWORKS, name)
+    return name
+
+
+def use_stored_base(config: Config, weights: str | None = None) -> Config:
+    """Apply `identify_base_model` to a configuration. `weights` defaults to its `model.weights`."""
+    name = identify_base_model(config.model.name, weights or config.model.weights)
+    resolved = copy.copy(config)  # unlike `replace`, this keeps the record of which keys the user has set
+    object.__setattr__(resolved, "model", replace(config.model, name=name))
+    return resolved
+
+
+def _read_encoders(weights: Any) -> dict[str, Any]:
+    """Return the serialized encoders of a model in any form. An unreadable model has none."""
+    if isinstance(weights, TrainedModel):
+        return encoders_to_tensors(weights.data)
+    if isinstance(weights, SavedWeights):
+        return weights.encoders or {}
+    with suppress(OSError, KeyError, TypeError, ValueError):
+        if weights is not None:
+            path = resolve_read_path(os.fspath(weights))
+            files = resolve_filesystem(path)
+            return read_pretrained_encoders(files, path, read_checksummed_json(files, posixpath.join(path, MODEL)))
+    return {}
