@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.large_batch import grow_rate, set_batch_size
+from sparkdl.defaults.large_batch import set_batch_size
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer
@@ -34,14 +34,13 @@ NEW_LAYER_LR = 1e-3
 
 FEW_UPDATES = Source("few, large updates of adapters", __name__)
 ADAPTERS = "*/lora_?"
+MIN_ROWS = 4800  # on fewer, small batches with AdamW are more accurate
 MIN_UPDATES = 75
 MIN_UPDATES_SAMPLES = 20_000  # beyond this many rows in all epochs, the updates grow with their cube root
 MIN_LARGE_BATCH = 128
 MAX_LARGE_BATCH = 4096
 RATE_UPDATES = 100  # the length of a fit that gets the rates as they are
 MAX_RATE_FACTOR = 2.0
-FULL_RATE_ROWS = 4800  # adapters would overfit fewer rows, so their rate falls with the square root
-MIN_RATE_SHARE = 0.5
 MOMENTUM = 0.8  # few updates cannot average over many
 
 
@@ -75,13 +74,11 @@ def fill_finetuning_defaults(
     )
 
 
-def choose_large_batch_size(rows: int, epochs: int) -> int | None:
-    """Return the largest power of two that leaves enough updates, or None if the rows are too few."""
+def choose_large_batch_size(rows: int, epochs: int) -> int:
+    """Return the largest power of two that leaves enough updates."""
     samples = rows * min(epochs, EPOCHS)
     updates = MIN_UPDATES * max(samples / MIN_UPDATES_SAMPLES, 1.0) ** (1 / 3)
-    if samples < updates * MIN_LARGE_BATCH:
-        return None
-    return min(1 << int(math.log2(samples / updates)), MAX_LARGE_BATCH)
+    return min(1 << int(math.log2(max(samples / updates, 1.0))), MAX_LARGE_BATCH)
 
 
 def take_few_updates(small: FitSpec, training: Training, batch_size: int, own: Rates) -> FitSpec:
@@ -94,8 +91,7 @@ def take_few_updates(small: FitSpec, training: Training, batch_size: int, own: R
     updates = replace(small, training=training).total_steps
     factor = min(math.sqrt(RATE_UPDATES / updates), MAX_RATE_FACTOR)
     (encoder,) = find_encoders(small.model.net, small.info.shape).values()
-    share = max(grow_rate(small.info.train_rows, FULL_RATE_ROWS, 1.0), MIN_RATE_SHARE)
-    lr = share * _choose_finetuning_lr(encoder.layer, own)
+    lr = _choose_finetuning_lr(encoder.layer, own)
     rates = {ADAPTERS: 1.0, "*": own.others / lr}
     return replace(
         small,

@@ -13,6 +13,10 @@ from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_los
 from sparkdl.apps.text import finetuning_defaults
 from sparkdl.apps.text.finetune import select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import (
+    EPOCHS,
+    MIN_LARGE_BATCH,
+    MIN_ROWS,
+    MIN_UPDATES,
     Rates,
     choose_large_batch_size,
     fill_finetuning_defaults,
@@ -42,10 +46,6 @@ class Pace(NamedTuple):
     updates: int
     rates: Rates
     muon_rates: Rates
-
-    def count_epochs(self, rows: int, batch_size: int) -> int:
-        """Return the default number of epochs."""
-        return min(max(math.ceil(self.updates * batch_size / rows), finetuning_defaults.EPOCHS), MAX_EPOCHS)
 
 
 class NamedDefaults(NamedTuple):
@@ -101,7 +101,8 @@ class NamedModelRecipe(Recipe):
         kind = list_pretrained_features(info)[0].kind
         pace = _choose_pace(info, origin)
         training = apply_defaults(given.training, batch_size=BATCH)
-        training = apply_defaults(training, epochs=pace.count_epochs(info.train_rows, training.batch_size))
+        epochs = math.ceil(pace.updates * training.batch_size / info.train_rows)
+        training = apply_defaults(training, epochs=min(max(epochs, EPOCHS), MAX_EPOCHS))
         if training.int8 is None and kind.tune == "lora" and training.precision == "float32":
             training = replace(training, int8=has_int8_kernel(training.dtype))
         net = build_named_model(info, info.shape, 1)
@@ -143,6 +144,10 @@ def _plan_few_updates(info: DataInfo, given: Training, origin: Origin) -> tuple[
     has_rule = kind.get_encoder().head in NAMED_MODELS.select(info.spec).large_batch_heads
     if not has_rule or kind.tune != "lora" or len(info.spec.features) > 1 or origin.is_warm_start:
         return None
-    epochs = apply_default(given.epochs, _choose_pace(info, origin).count_epochs(info.train_rows, BATCH))
-    batch_size = apply_default(given.batch_size, choose_large_batch_size(info.train_rows, epochs) or BATCH)
-    return (batch_size, epochs) if batch_size > BATCH else None
+    rows = info.train_rows
+    batch_size = apply_default(given.batch_size, choose_large_batch_size(rows, apply_default(given.epochs, EPOCHS)))
+    if rows < MIN_ROWS or batch_size < MIN_LARGE_BATCH:
+        return None
+    # Only a batch that is larger than the default one needs further epochs.
+    epochs = min(max(math.ceil(MIN_UPDATES * batch_size / rows), EPOCHS), MAX_EPOCHS)
+    return batch_size, apply_default(given.epochs, epochs)

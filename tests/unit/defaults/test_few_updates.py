@@ -71,26 +71,18 @@ def test_the_cluster_changes_nothing(strategy):
 
 
 @pytest.mark.parametrize("spec", [CLASSIFIER, TAGGER], ids=["classifier", "tagger"])
-@pytest.mark.parametrize("rows", [500, 6000])
-def test_a_larger_batch_raises_the_rate_and_not_the_epochs(spec, rows):
-    small, large = (plan(rows, spec, training={"batch_size": size}).fit_spec for size in (32, 256))
-    assert small.training.epochs == large.training.epochs == plan(rows, spec).fit_spec.training.epochs
+def test_a_larger_batch_raises_the_rate_and_the_epochs_only_to_keep_75_updates(spec):
+    small, large, huge = (plan(10_000, spec, training={"batch_size": size}).fit_spec for size in (128, 256, 512))
+    assert [each.training.epochs for each in (small, large, huge)] == [2, 2, 4]
     assert small.optimizer.lr < large.optimizer.lr <= 0.02
-
-
-@pytest.mark.parametrize(("rows", "share"), [(600, 0.5), (2700, 0.75), (4800, 1.0)])
-def test_few_rows_lower_the_rate_of_the_adapters_only(rows, share):
-    fit_spec = plan(rows, TAGGER, training={"batch_size": rows // 25, "epochs": 4}).fit_spec
-    assert fit_spec.total_steps == 100
-    assert fit_spec.optimizer.lr == pytest.approx(0.01 * share)
-    assert fit_spec.optimizer.lr * fit_spec.optimizer.rates["*"] == pytest.approx(0.03)
 
 
 @pytest.mark.parametrize(
     "options",
     [
         {"rows": 4799},
-        {"training": {"batch_size": 16}},
+        {"rows": 4799, "training": {"batch_size": 256}},
+        {"training": {"batch_size": 64}},
         {"optimizer": {"lr": 1e-4}},
         {"optimizer": "sgd"},
         {"schedule": "cosine"},
@@ -98,7 +90,7 @@ def test_few_rows_lower_the_rate_of_the_adapters_only(rows, share):
         {"net": {"name": BERT, "tune": "full"}},
         {"spec": CLASSIFIER | {"features": ["text", "other"]}},
     ],
-    ids=["few-rows", "batch", "lr", "optimizer", "schedule", "accumulate", "full", "pairs"],
+    ids=["few-rows", "few-rows-batch", "batch", "lr", "optimizer", "schedule", "accumulate", "full", "pairs"],
 )
 def test_other_fits_stay_as_in_version_9(options):
     options = {"rows": 6000, "spec": CLASSIFIER} | options
