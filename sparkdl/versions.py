@@ -42,7 +42,6 @@ __all__ = [
 PYTHON = (3, 10)
 SPARK = (3, 5)
 FIRST_UNSUPPORTED_SPARK = (5, 0)
-JINJA = (3, 1, 6)
 
 
 def check_supported_versions() -> None:
@@ -65,17 +64,6 @@ def check_supported_versions() -> None:
             f"sparkdl requires PySpark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}, "
             f"but {interpreter} has "
             f"PySpark {_format_version(spark)}. Install a supported version."
-        )
-
-
-def check_jinja_sandbox() -> None:
-    """Raise MissingDependencyError if a template can escape from this Jinja's sandbox. --py-files checks no bounds."""
-    import jinja2
-
-    if tuple(map(int, re.findall(r"\d+", jinja2.__version__)[:3])) < JINJA:
-        raise MissingDependencyError(
-            f"Chat templates require Jinja {_format_version(JINJA)} or newer, whose sandbox is safe, but "
-            f"{os.uname().nodename} has {jinja2.__version__}. Run pip install --upgrade jinja2 on every host."
         )
 
 

@@ -6,6 +6,7 @@ import functools
 import itertools
 import json
 import operator
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,11 +16,11 @@ import jinja2.sandbox
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.errors import DataError
+from sparkdl.errors import DataError, MissingDependencyError
 from sparkdl.pretrained._extra import import_optional_module
-from sparkdl.versions import check_jinja_sandbox
 
 MARK = "\ue000answer\ue000"  # of private-use characters, which no chat contains
+MIN_JINJA = (3, 1, 6)
 Message = Mapping[str, str]  # with the keys "role" and "content"
 
 
@@ -92,7 +93,7 @@ class ChatFormat:
         return list(load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
 
     def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
-        check_jinja_sandbox()
+        _check_sandbox()
         options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
         try:
             return str(_compile_template(self.template).render(messages=list(messages), **options))
@@ -121,3 +122,12 @@ def _compile_template(template: str) -> Any:
 
 def _refuse_chat(reason: str) -> NoReturn:
     raise DataError(f"The model's chat template refuses a chat: {reason}")
+
+
+def _check_sandbox() -> None:
+    """Raise MissingDependencyError if a template can escape from this Jinja's sandbox. --py-files checks no bounds."""
+    if tuple(map(int, re.findall(r"\d+", jinja2.__version__)[:3])) < MIN_JINJA:
+        raise MissingDependencyError(
+            f"Chat templates require Jinja {'.'.join(map(str, MIN_JINJA))} or newer, whose sandbox is safe, but "
+            f"{os.uname().nodename} has {jinja2.__version__}. Run pip install --upgrade jinja2 on every host."
+        )
