@@ -19,6 +19,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.api.training.verdict import add_verdict, beats_baseline
+from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.generation import GENERATION, find_decoder, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model
@@ -41,14 +42,17 @@ BATCH = 16
 UPDATES = 100  # which few rows approach by more epochs
 MAX_EPOCHS = 3
 RATES = Rates(lora=2e-3, scales_lora=True)
+MUON_RATES = Rates(lora=0.007, scales_lora=True)
 PASS_TOKENS = 0.85 * CHUNK_TOKENS  # a pass of several chunks would compute all but the first twice
 VERDICT_ROWS = 64
 
 
-class LanguageModelRecipe(Recipe):
+class LanguageModelRecipe(AdapterRecipe):
     """Trains LoRA adapters on the answers."""
 
     operations = frozenset({"large batches"})
+    default_epochs = 1
+    min_updates = 32
 
     def name_rule(self, spec: DataSpec) -> Source:
         return SOURCE
@@ -66,6 +70,9 @@ class LanguageModelRecipe(Recipe):
             training = replace(training, int8=has_int8_kernel(training.dtype))
         net = build_named_model(info, info.shape, 1)
         return fill_finetuning_defaults(net, info, given._replace(training=training), RATES)
+
+    def choose_muon_rates(self, info: DataInfo, origin: Origin) -> Rates:
+        return MUON_RATES
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return partial(build_named_model, info)

@@ -1,12 +1,14 @@
-"""Named text classifiers and taggers take few, large updates from a few thousand rows on."""
+"""The adapters of named models take few, large updates from a few thousand rows on."""
 
 import math
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import sparkdl
+from sparkdl import pretrained
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_for_data
 from sparkdl.api.training.request import resolve_arguments, resolve_spec
@@ -17,15 +19,20 @@ from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.optim import AdamW, Muon
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
-from tests.support.task_cases import ENCODER, make_tagged_words
+from tests.support.pretrained import make_images, write_model
+from tests.support.task_cases import CASES, ENCODER, make_answers, make_tagged_words
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 BERT = ENCODER["encoder"]
 WORDS = make_tagged_words(4800, 0).to_pandas()
 ROWS = WORDS.assign(text=WORDS.words.map(" ".join), other="my card", topic=WORDS.y.map(min))
+ROWS["intent"] = [f"intent {row % 20}" for row in range(len(ROWS))]
 TAGGER = {"features": ["words"], "label": "y", "task": "tagging"}
 CLASSIFIER = {"features": ["text"], "label": "topic"}
+PAIRS = CLASSIFIER | {"features": ["text", "other"]}
+LLAMA = CASES["generation"].model["name"]
+ANSWERS = {"features": ["text"], "label": "other", "task": "generation"}
 
 
 def plan(rows, spec=CLASSIFIER, net=BERT, strategy=None, slots=8, **settings):
@@ -57,12 +64,39 @@ def test_the_batch_size_follows_the_rows_and_leaves_enough_updates(rows, epochs,
     assert fit_spec.optimizer.lr == pytest.approx(0.07 / math.sqrt(fit_spec.total_steps))
 
 
-def test_muon_updates_only_the_adapters():
-    fit_spec = plan(6000, TAGGER).fit_spec
+@pytest.mark.parametrize(("rows", "batch_size"), [(4096, 128), (9500, 256), (95_000, 1024), (5_000_000, 4096)])
+def test_a_language_model_takes_one_epoch_of_large_batches(rows, batch_size):
+    training = plan(rows, ANSWERS, LLAMA).fit_spec.training
+    assert (training.batch_size, training.epochs) == (batch_size, 1)
+
+
+@pytest.mark.parametrize(
+    ("spec", "net"), [(TAGGER, BERT), (PAIRS, BERT), (ANSWERS, LLAMA)], ids=["tagger", "pairs", "language-model"]
+)
+def test_muon_updates_only_the_adapters(spec, net):
+    fit_spec = plan(6000, spec, net).fit_spec
     segments = fit_spec.model.layout.trainable_segments
     names = [stack.segment.name for stack in fit_spec.optimizer.list_matrices(segments)]
     assert names == [segment.name for segment in segments if "/lora_" in segment.name]
     assert names
+
+
+def test_many_classes_get_the_rates_of_a_new_tagger():
+    many = plan(6000, CLASSIFIER | {"label": "intent"}).fit_spec.optimizer
+    assert many == plan(6000, TAGGER).fit_spec.optimizer
+    assert many.lr > plan(6000).fit_spec.optimizer.lr
+
+
+def test_the_rate_of_the_adapters_falls_with_small_base_weights(tmp_path):
+    encoder = pretrained.load(BERT)
+    rng = np.random.default_rng(0)
+    plans = []
+    for rms in (0.24, 0.12, 0.015):
+        weights = {name: rms * rng.choice(np.float32([-1, 1]), W.shape) for name, W in encoder.weights.items()}
+        encoder.with_weights(weights).export(tmp_path / str(rms))
+        plans.append(plan(6000, net=str(tmp_path / str(rms))).fit_spec.optimizer)
+    assert [each.lr / plans[0].lr for each in plans] == pytest.approx([1, 1, 0.25])
+    assert [each.lr * each.rates["*"] for each in plans] == pytest.approx([plans[0].lr * plans[0].rates["*"]] * 3)
 
 
 @pytest.mark.parametrize("strategy", [AllReduce(), ModelAveraging(), Gossip()], ids=lambda each: type(each).__name__)
@@ -88,9 +122,9 @@ def test_a_larger_batch_raises_the_rate_and_the_epochs_only_to_keep_75_updates(s
         {"schedule": "cosine"},
         {"training": {"accumulate": 4}},
         {"net": {"name": BERT, "tune": "full"}},
-        {"spec": CLASSIFIER | {"features": ["text", "other"]}},
+        {"rows": 4095, "spec": ANSWERS, "net": LLAMA},
     ],
-    ids=["few-rows", "few-rows-batch", "batch", "lr", "optimizer", "schedule", "accumulate", "full", "pairs"],
+    ids=["few-rows", "few-rows-batch", "batch", "lr", "optimizer", "schedule", "accumulate", "full", "few-answers"],
 )
 def test_other_fits_stay_as_in_version_9(options):
     options = {"rows": 6000, "spec": CLASSIFIER} | options
@@ -126,6 +160,26 @@ def test_each_job_type_learns_with_few_updates(strategy, tagger):
     assert model.settings["optimizer.name"].value == "muon"
     assert model.updates == tagger.updates == 76
     assert model.evaluate(ROWS)["accuracy"] > 0.99
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["tree_aggregate", AllReduce(algorithm="ring"), "model_averaging", "gossip"])
+def test_each_job_type_trains_a_language_model_with_few_updates(strategy):
+    spec = {"features": ["prompt"], "label": "y", "valid_fraction": 0.0}
+    model = sparkdl.fit(make_answers(4096, 0), LLAMA, spec, strategy=strategy, workers=4)
+    assert model.settings["optimizer.name"].value == "muon"
+    assert model.updates == 32
+    assert model.verdict.beats_baseline
+
+
+@pytest.mark.long
+def test_an_image_transformer_learns_with_few_updates(tmp_path):
+    pytest.importorskip("transformers")
+    write_model("dinov2", tmp_path)
+    rows = pd.DataFrame({"image": make_images() * 1600, "label": ["wide", "tall", "gray"] * 1600})
+    model = sparkdl.fit(rows, str(tmp_path), label="label", workers=1)
+    assert (model.settings["optimizer.name"].value, model.updates) == ("muon", 76)
+    assert model.evaluate(rows[:3])["accuracy"] == 1
 
 
 @pytest.mark.long

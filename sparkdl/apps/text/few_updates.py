@@ -1,0 +1,123 @@
+"""Few, large updates for the LoRA adapters of a named model, so that each minibatch has rows for many workers.
+
+With so few updates AdamW loses accuracy, and Muon does not. `bench/deep/updates.py` compares both. The rule reads only
+the number of rows, so the model does not depend on the cluster.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from abc import abstractmethod
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import ClassVar, NamedTuple
+
+from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
+from sparkdl.apps.text.finetuning_defaults import Rates, build_finetuning_schedule, choose_finetuning_lr
+from sparkdl.data import DataInfo
+from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.defaults.large_batch import set_batch_size
+from sparkdl.defaults.omissions import apply_default
+from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.versions import VersionTable
+from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.optim import Muon
+from sparkdl.train import FitSpec, Training
+
+SOURCE = Source("few, large updates of adapters", __name__)
+ADAPTERS = "*/lora_?"
+MIN_BATCH = 128  # rows that do not suffice for this size are learned better with small batches and AdamW
+MAX_BATCH = 4096
+GROWTH_ROWS = 10_000  # beyond this many rows, the updates grow with the cube root of the rows
+RATE_UPDATES = 100  # the length of a fit that gets the rates as they are
+MAX_RATE_FACTOR = 2.0
+WEIGHT_RMS = 0.06  # of the base matrices for which the rates were chosen
+MEASURED_ROWS = 64  # of each matrix
+MOMENTUM = 0.8  # few updates cannot average over many
+MICROBATCH = 16  # a larger pass over long texts would recompute its activations
+
+
+class FewUpdates(NamedTuple):
+    """Whether the adapters of named models take few, large updates."""
+
+    applies: bool = False
+
+
+FEW_UPDATES = VersionTable(FewUpdates(), {10: {"applies": True}})
+
+
+class AdapterRecipe(Recipe):
+    """Base class of the recipes of named models. It replaces their small batches if the rows are enough.
+
+    Attributes:
+        default_epochs: The epochs of a default fit on many rows.
+        min_updates: The fewest updates in those epochs that are as accurate as small batches.
+    """
+
+    default_epochs: ClassVar[int]
+    min_updates: ClassVar[int]
+
+    @abstractmethod
+    def choose_muon_rates(self, info: DataInfo, origin: Origin) -> Rates:
+        """Return the learning rates for a fit of `RATE_UPDATES` updates."""
+
+    def prefers_large_batches(self, info: DataInfo, given: Training, origin: Origin) -> bool:
+        return super().prefers_large_batches(info, given, origin) or bool(self._choose_batch_size(info, given, origin))
+
+    def adapt_to_large_batches(self, choice: Choice, given: Training, origin: Origin) -> Choice:
+        small = choice.fit_spec
+        batch_size = self._choose_batch_size(small.info, given, origin)
+        if batch_size is None:
+            return choice
+        training = replace(small.training, microbatch_size=given.microbatch_size or MICROBATCH)
+        training = set_batch_size(training, batch_size, small.info, small.model)
+        large = _switch_to_muon(small, training, self.choose_muon_rates(small.info, origin))
+        sections = {name: getattr(large, name) for name in ("optimizer", "schedule", "training")}
+        return choice._replace(fit_spec=large, decisions=[*choice.decisions, Decision(SOURCE, sections)])
+
+    def _choose_batch_size(self, info: DataInfo, given: Training, origin: Origin) -> int | None:
+        """Return the batch size of a fit with few, large updates, or None if the fit takes small ones."""
+        has_adapters = list_pretrained_features(info)[0].kind.tune == "lora"
+        if not FEW_UPDATES.select(info.spec).applies or not has_adapters or origin.is_warm_start:
+            return None
+        rows = info.train_rows
+        if rows * self.default_epochs < self.min_updates * MIN_BATCH:
+            return None
+        samples = rows * min(apply_default(given.epochs, self.default_epochs), self.default_epochs)
+        updates = self.min_updates * max(rows / GROWTH_ROWS, 1.0) ** (1 / 3)
+        largest = 1 << int(math.log2(samples / updates))
+        batch_size = apply_default(given.batch_size, min(largest, MAX_BATCH))
+        return batch_size if batch_size >= MIN_BATCH else None
+
+
+def _switch_to_muon(small: FitSpec, training: Training, own: Rates) -> FitSpec:
+    """Return the fit with these training options, and with Muon on the adapters of its only encoder.
+
+    Muon's updates all have the same size, so their noise adds up like a random walk. The rates therefore fall with the
+    square root of the number of updates, whether the rows, the epochs or the batch size have raised that number.
+    """
+    updates = replace(small, training=training).total_steps
+    factor = min(math.sqrt(RATE_UPDATES / updates), MAX_RATE_FACTOR)
+    (encoder,) = find_encoders(small.model.net, small.info.shape).values()
+    lr = choose_finetuning_lr(encoder.layer, own) * _measure_weight_scale(small.info)
+    rates = {ADAPTERS: 1.0, "*": own.others / lr}
+    return replace(
+        small,
+        optimizer=Muon(factor * lr, weight_decay=0.0, momentum=MOMENTUM, matrices=(ADAPTERS,), rates=rates),
+        schedule=build_finetuning_schedule(training),
+        training=training,
+        update_settings=(small.optimizer.lr, small.training.batch_size),
+        _local_steps=small.local_steps._replace(batch_factor=1),  # a larger batch would leave too few updates
+    )
+
+
+def _measure_weight_scale(info: DataInfo) -> float:
+    """Return the typical size of the base matrices' values as a share of `WEIGHT_RMS`, and at most 1.
+
+    The size of Muon's update ignores the gradient's, so the full rate would overwrite small weights such as DINOv2's.
+    """
+    weights = list_pretrained_features(info)[0].kind.get_encoder().weights
+    samples = [W[:MEASURED_ROWS] for name, W in weights.items() if fnmatchcase(name, "*block_*/W")]
+    rms = statistics.median([float(W.std(dtype="float64")) for W in samples] or [WEIGHT_RMS])
+    return min(float(f"{rms / WEIGHT_RMS:.2g}"), 1.0)
