@@ -2,7 +2,6 @@
 
 python -m bench.deep.finetune speed     # test error and CPU time against a usual loop with transformers; 8 minutes
 python -m bench.deep.finetune int8      # what int8 base weights cost in accuracy, over three seeds; 15 minutes
-python -m bench.deep.finetune updates   # few, large updates against version 9's small ones, on 6,000 rows; 40 minutes
 python -m bench.deep.finetune heads     # probabilities of finished models and their exports against transformers
 """
 
@@ -14,7 +13,6 @@ os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", MKL_NUM_THREADS
 
 import argparse
 import io
-import itertools
 import tempfile
 import time
 from collections.abc import Iterator
@@ -28,48 +26,30 @@ from PIL import Image
 
 import sparkdl
 from bench.data.folder import require_data
-from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.train.step import allocator
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 DATASETS = ("reviews", "commands")
 ROWS = 2000
-UPDATE_ROWS = 6000
-VALID_ROWS = 2500
-SLOTS = 64
-SMALL_BATCH_VERSION = 9
 RIVAL_EPOCHS = 3
 RIVAL_BATCH = 16
 RIVAL_RATES = {"text": 1e-4, "words": 3e-4}
 
 
-def split(name: str, count: int) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
-    """Return `count` training rows, some of the others, and the test rows. The first column is the feature."""
-    rows = pd.read_parquet(require_data(f"language/{name}.parquet"))
-    is_test = rows.pop("_test")
-    train = rows[~is_test].sample(count, random_state=0)
-    others = rows[~is_test].drop(train.index)
-    return train, others.sample(min(VALID_ROWS, len(others)), random_state=1), rows[is_test]
-
-
 def read(name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
     """Return a sample of the training rows, and the test rows."""
-    train, _, test = split(name, ROWS)
-    return train, test
-
-
-def time_fit(train: pd.DataFrame, version: int, **training: Any) -> tuple[sparkdl.TrainedModel, float]:
-    """Return the model of this version of the defaults, and the CPU seconds of the whole call of `fit`."""
-    options = {"training": {"dashboard": False, **training}, "callbacks": sparkdl.Progress(quiet=True)}
-    started = time.process_time()
-    model = sparkdl.fit(train, MINILM, {"defaults_version": version}, label=train.columns[1], workers=1, **options)
-    return model, time.process_time() - started
+    rows = pd.read_parquet(require_data(f"language/{name}.parquet"))
+    is_test = rows.pop("_test")
+    return rows[~is_test].sample(ROWS, random_state=0), rows[is_test]
 
 
 def run_sparkdl(train: pd.DataFrame, test: pd.DataFrame, **training: Any) -> tuple[float, float]:
     """Return the share of wrong texts or words, and the CPU seconds."""
     label = train.columns[1]
-    model, seconds = time_fit(train, NEWEST_VERSION, **training)
+    options = {"training": {"dashboard": False, **training}, "callbacks": sparkdl.Progress(quiet=True)}
+    started = time.process_time()
+    model = sparkdl.fit(train, MINILM, label=label, workers=1, **options)
+    seconds = time.process_time() - started
     return float(np.mean(np.hstack(list(model.predict_labels(test))) != np.hstack(list(test[label])))), seconds
 
 
@@ -140,30 +120,6 @@ def compare_int8(names: list[str]) -> None:
             )
 
 
-def bound_speedup(values: pd.Series, batch_size: int) -> float:
-    """Return the speedup of the steps on SLOTS workers, if whole rows were divided evenly by words at no cost."""
-    lengths = [len(value.split() if isinstance(value, str) else value) + 2 for value in values]
-    batches = np.random.default_rng(0).choice(lengths, (200, batch_size))
-    return float(batches.sum() / np.maximum(batches.sum(axis=1) / SLOTS, batches.max(axis=1)).sum())
-
-
-def compare_updates(names: list[str]) -> None:
-    """Print each fit of three seeds with small and with large batches, and the means."""
-    records = []
-    for name, seed, version in itertools.product(names, range(3), (SMALL_BATCH_VERSION, NEWEST_VERSION)):
-        train, valid, test = split(name, UPDATE_ROWS)
-        model, seconds = time_fit(train, version, seed=seed)
-        batch_size = model.settings["training.batch_size"].value
-        record = {"data": name, "version": version, "batch_size": batch_size, "seconds": seconds}
-        record["bound"] = bound_speedup(train.iloc[:, 0], batch_size)
-        for part, rows in (("valid", valid), ("test", test)):
-            metrics = model.evaluate(rows)
-            record |= {f"{part}_loss": metrics["loss"], f"{part}_error": 1 - metrics["accuracy"]}
-        print(f"seed {seed}: {record}", flush=True)
-        records.append(record)
-    print(pd.DataFrame(records).groupby(["data", "version"]).mean().round(4).to_string())
-
-
 def list_finished_models() -> Iterator[tuple[str, dict[str, list[Any]]]]:
     """Yield the name of each finished model, and its feature columns."""
     texts = read("reviews")[1]["text"].tolist()
@@ -207,7 +163,7 @@ def compare_heads(names: list[str]) -> None:
         print(f"{name}: {own:.1e}; exported {exported:.1e}", flush=True)
 
 
-PARTS = {"speed": compare_speed, "int8": compare_int8, "updates": compare_updates, "heads": compare_heads}
+PARTS = {"speed": compare_speed, "int8": compare_int8, "heads": compare_heads}
 
 
 def main() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import json
 import os
 import time
@@ -14,6 +15,8 @@ from sparkdl.nn import Ctx
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.train import ShardWorker
 
+WARM_UP_STEPS = 1
+
 
 class Pace(NamedTuple):
     """The measured seconds of one core, and how the workers reproduce them.
@@ -22,15 +25,15 @@ class Pace(NamedTuple):
         pass_s: The fixed cost of a forward and backward pass.
         token_s: Their cost per token.
         forward_share: The share of the forward pass in both.
-        update_s: The rest of a step, which is mostly the optimizer's.
-        slowdown: The factor by which training steps are stretched.
-        ledger: If set, a file to which the workers append the seconds of each sleep instead of sleeping.
+        paced_steps: The number of steps that sleep, after the warm-up. If 0, all sleeps are only recorded.
+        slowdown: The factor by which those steps' sleeps are stretched.
+        ledger: The file to which the workers append their records.
     """
 
     pass_s: float
     token_s: float
     forward_share: float
-    update_s: float
+    paced_steps: int = 0
     slowdown: float = 1.0
     ledger: str = ""
 
@@ -38,13 +41,10 @@ class Pace(NamedTuple):
         """Return the time of a gradient on one core."""
         return passes * self.pass_s + tokens * self.token_s
 
-    def sleep(self, kind: str, seconds: float) -> None:
-        """Sleep, or record the seconds under `kind`."""
-        if not self.ledger:
-            time.sleep(max(0.0, seconds))
-            return
+    def record(self, kind: str, step: int, seconds: float) -> None:
+        """Append a line to the ledger."""
         with open(self.ledger, "a") as file:
-            file.write(f"{kind} {max(0.0, seconds)}\n")
+            file.write(f"{kind},{step},{seconds}\n")
 
 
 def draw_outputs(layer: PackedTransformer, x: np.ndarray) -> np.ndarray:
@@ -56,21 +56,30 @@ def install(pace: Pace) -> None:
     """Replace the transformers of this process. A Spark worker runs one task at a time, so no lock is needed."""
     gradient = ShardWorker.gradient
     passes: list[int] = []  # the token counts of the current step
+    steps = itertools.count()
 
     def forward(layer: PackedTransformer, p: Any, x: np.ndarray, ctx: Ctx) -> tuple[np.ndarray, None]:
+        seconds = pace.forward_share * pace.estimate_gradient_s(np.count_nonzero(x))
         if ctx.train:
             passes.append(np.count_nonzero(x))
+        elif pace.paced_steps:
+            time.sleep(seconds)
         else:
-            pace.sleep("inference", pace.forward_share * pace.estimate_gradient_s(np.count_nonzero(x)))
+            pace.record("skipped_inference", 0, seconds)
         return draw_outputs(layer, x), None
 
     def pace_gradient(*args: Any, **more: Any) -> Any:
         passes.clear()
-        started = time.perf_counter()
+        step = next(steps)
+        started = time.monotonic()
+        pace.record("start", step, started)
         result = gradient(*args, **more)
-        # The real update follows, so only its stretched part is added.
-        seconds = pace.slowdown * (pace.estimate_gradient_s(sum(passes), len(passes)) + pace.update_s) - pace.update_s
-        pace.sleep("step", seconds - (time.perf_counter() - started))
+        seconds = pace.slowdown * pace.estimate_gradient_s(sum(passes), len(passes))
+        remaining_s = max(0.0, started + seconds - time.monotonic())
+        if not pace.paced_steps:
+            pace.record("skipped_step", step, remaining_s)
+        elif WARM_UP_STEPS <= step < WARM_UP_STEPS + pace.paced_steps:
+            time.sleep(remaining_s)
         return result
 
     PackedTransformer.forward = forward

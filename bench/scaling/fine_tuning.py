@@ -1,22 +1,23 @@
-"""The time of a whole default fine-tuning fit against the number of cores.
+"""The time of a whole default fit against the number of cores, and whether the speedups reach their targets.
 
-python -m bench.scaling.fine_tuning [MODEL ...] [--rows 10000] [--cores 16 64 256] [--slowdown 1] [--json FILE]
-    [--plot FILE]
+python -m bench.scaling.fine_tuning [MODEL ...] [--rows 10000] [--cores 16 64 256] [--json FILE] [--plot FILE]
 
-Real steps on one core give the fixed cost of a pass and the cost of a token. `fit` then runs on local Spark with one
-task slot per core, and chooses its batch size and its workers. They sleep for those costs instead of running the
-transformer. Reading, broadcasts, the allreduce, the optimizer and the driver's work are real, and compete for this
-machine's cores. The workers start with their imports done, and without compiled kernels. On one core, the sleeps are
-added up instead of being slept.
+Real steps on one core give the fixed cost of a transformer's pass and the cost of a token. `fit` then runs on local
+Spark with one task slot per core, and chooses its batch size and its workers. The workers sleep for those costs instead
+of running the transformer. Reading, broadcasts, the allreduce, the optimizer and the driver's work are real. The
+workers start with their imports done, and without compiled kernels. On one core, the sleeps are added up instead.
 
-If `idle` is near 0, the steps were limited by this machine. `--slowdown 10` stretches them tenfold and divides their
-time by 10, which removes that competition, but also nine tenths of the time of the allreduce.
+The ranks share this machine's few cores. Some steps are therefore stretched by the ranks per core, or by less if they
+are long, and their time is divided by that factor and stands for all steps. The time around the steps is not corrected,
+so it is longer than on a cluster with a core for each worker.
 
 Beyond 64 cores, the steps are simulated on hosts of 16 cores at 10 Gbit/s. The time around them is that of the largest
-real run, plus the planner's estimate for starting the further workers.
+real run, plus the planner's estimate for starting the further workers. ResNet-20 trains from scratch on 50,000 images.
+Its steps are always simulated, because the latency of synchronized batch normalization decides their time, and its
+call lacks reading and validation.
 
-The minibatches do not depend on the cores, so the loss is that of a real fit on any number of them. This benchmark
-does not measure it.
+The minibatches do not depend on the cores, so every point has the loss of a fit on one core. `bench.deep.updates`
+compares that loss with the loss of small batches.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ import json
 import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -42,53 +43,65 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from bench.data.folder import require_data
+from bench.scaling import _cluster
 from bench.scaling._cluster import BIT_S, CORES_PER_HOST, WITHIN_HOST, describe_link, open_simulation
 from bench.scaling._fits import ROOT, Problem
-from bench.scaling._idle_share import compute_idle_share, read_cpu_times
-from bench.scaling._paced_daemon import Pace, draw_outputs
-from sparkdl.api.training.workload import estimate_start_s
+from bench.scaling._paced_daemon import WARM_UP_STEPS, Pace, draw_outputs
+from sparkdl.api.training.plan import FitPlan
+from sparkdl.api.training.workload import estimate_start_s, find_frozen_parameters
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.nn import Ctx
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.nn.transforms.transfer import freeze
+from sparkdl.optim.muon import Ranks
 from sparkdl.simulate import Cluster
-from sparkdl.train import Callback, ShardWorker, TrainState
+from sparkdl.train import Callback, FitSpec, ShardWorker, TrainState
+from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.step.gradient import ShardBatchSampler
 
 MODELS = {
     "minilm": ("sentence-transformers/all-MiniLM-L6-v2", "language/reviews.parquet", "text", "label"),
     "smollm2": ("HuggingFaceTB/SmolLM2-135M-Instruct", "language/restaurants.parquet", "prompt", "answer"),
 }
+RESNET = "resnet20"
+RESNET_ROWS = 50_000
+# The least speedup over one core, by model, rows, cores and what is timed.
+TARGETS = {
+    ("minilm", 10_000, 64, "steps"): 50,
+    ("smollm2", 10_000, 64, "steps"): 50,
+    ("smollm2", 10_000, 64, "call"): 40,
+    ("minilm", 100_000, 256, "call"): 150,
+    ("smollm2", 100_000, 256, "call"): 150,
+}
 MAX_REAL_CORES = 64
 SAMPLE_ROWS = 10_000  # that are read without Spark, to time steps and to simulate
-TIMED_ROWS = (1, 2, 4, 8) * 4  # of each timed step; the first round is a warm-up
-WARM_UP_STEPS = 4
+ROUND = (1, 2, 4, 8, 16)  # the rows of the steps that are timed on one core
+ROUNDS = 4  # the first is a warm-up
+PACED_S = 90.0  # of all stretched steps of a fit
+MIN_PACED_STEPS, MAX_PACED_STEPS = 4, 24
 QUIET = sparkdl.Progress(quiet=True)
 
 
 class Point(NamedTuple):
-    """One fit. `idle` is the idle share of this machine during its steps, or None if the fit is simulated."""
+    """One fit."""
 
     cores: int
     workers: int
     batch_size: int
     call_s: float
     steps_s: float
-    idle: float | None
+    is_simulated: bool
 
 
-class _StepRecorder(Callback):
-    """Records the CPU times of this process and of the machine at each step, and stops the fit after `steps`."""
+class _StopAfter(Callback):
+    """Stops a fit after some steps, without the verdict."""
 
-    def __init__(self, steps: int = 0) -> None:
+    def __init__(self, steps: int) -> None:
         self.steps = steps
-        self.process: list[float] = []
-        self.machine: list[tuple[float, float]] = []
 
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
-        self.process.append(time.process_time())
-        self.machine.append(read_cpu_times())
-        if len(self.process) == self.steps:
-            run.stop("interrupted")  # which skips the verdict
+        if run.step == self.steps:
+            run.stop("interrupted")
 
 
 def load_problem(name: str, rows: int) -> Problem:
@@ -99,52 +112,85 @@ def load_problem(name: str, rows: int) -> Problem:
 
 
 def measure_pace(problem: Problem) -> Pace:
-    """Time the steps of a default fit whose minibatches are cut to a few rows, and fit a line to their tokens."""
+    """Time the steps of a default fit whose minibatches are cut to a few rows, and regress on passes and tokens."""
     select = ShardBatchSampler.get_minibatch_indices
     forward = PackedTransformer.forward
     gradient = ShardWorker.gradient
-    tokens, forward_s, gradient_s = [], [], []
+    steps: list[np.ndarray] = []  # the passes, tokens, forward seconds and gradient seconds of each
 
     def select_few(sampler: ShardBatchSampler, epoch: int, step: int) -> list[np.ndarray]:
-        return [np.concatenate(select(sampler, epoch, step))[: TIMED_ROWS[len(gradient_s)]]]
+        return [np.concatenate(select(sampler, epoch, step))[: ROUND[step % len(ROUND)]]]
 
     def time_forward(layer: PackedTransformer, p: Any, x: np.ndarray, ctx: Ctx) -> Any:
         if not ctx.train:
             return draw_outputs(layer, x), None
         started = time.process_time()
         result = forward(layer, p, x, ctx)
-        forward_s.append(time.process_time() - started)
-        tokens.append(np.count_nonzero(x))
+        steps[-1] += 1, np.count_nonzero(x), time.process_time() - started, 0
         return result
 
     def time_gradient(*args: Any, **more: Any) -> Any:
+        steps.append(np.zeros(4))
         started = time.process_time()
         result = gradient(*args, **more)
-        gradient_s.append(time.process_time() - started)
+        steps[-1][3] = time.process_time() - started
         return result
 
-    recorder = _StepRecorder(len(TIMED_ROWS))
     with (
         patch.object(ShardBatchSampler, "get_minibatch_indices", select_few),
         patch.object(PackedTransformer, "forward", time_forward),
         patch.object(ShardWorker, "gradient", time_gradient),
     ):
-        options = {"workers": 1, "training": {"dashboard": False}, "callbacks": [recorder, QUIET]}
-        sparkdl.fit(problem.train, problem.net, problem.spec, **options)
-    assert len(tokens) == len(gradient_s), "a step must take one pass, on one thread"
-    timed = slice(WARM_UP_STEPS, None)
-    token_s, pass_s = np.polyfit(tokens[timed], gradient_s[timed], 1).tolist()
-    update_s = np.median(np.diff(recorder.process[WARM_UP_STEPS - 1 :]) - gradient_s[timed])
-    return Pace(max(0.0, pass_s), token_s, sum(forward_s[timed]) / sum(gradient_s[timed]), float(update_s))
+        callbacks = [_StopAfter(ROUNDS * len(ROUND)), QUIET]
+        sparkdl.fit(
+            problem.train, problem.net, problem.spec, workers=1, training={"dashboard": False}, callbacks=callbacks
+        )
+    timed = np.array(steps[len(ROUND) :])
+    pass_s, token_s = np.linalg.lstsq(timed[:, :2], timed[:, 3])[0].tolist()
+    return Pace(max(0.0, pass_s), token_s, float(timed[:, 2].sum() / timed[:, 3].sum()))
+
+
+def measure_update_s(task: FitSpec, workers: int) -> float:
+    """Time the optimizer's step on the busiest of `workers` ranks, without its communication."""
+    frozen = sorted(find_frozen_parameters(task, ()))
+    model, params = freeze(task.model, np.zeros(task.model.layout.size, np.float32), frozen)
+    optimizer = divide_orthogonalization(replace(task, model=model), Ranks(0, workers)).optimizer
+    segments = model.layout.trainable_segments
+    state = optimizer.init(params)
+    gradients = np.random.default_rng(0).standard_normal((5, params.size), np.float32)
+    seconds = []
+    for gradient in gradients:
+        started = time.process_time()
+        optimizer.step(params, gradient, state, optimizer.lr, segments)
+        seconds.append(time.process_time() - started)
+    return float(np.median(seconds))
+
+
+def estimate_gradient_s(plan: FitPlan, pace: Pace) -> float:
+    """Return the mean time of a step's gradient on the worker with the most tokens."""
+    task = plan.fit_spec
+    counts = task.info.lengths.rows_by_tokens
+    lengths = np.random.default_rng(0).choice(np.repeat(list(counts), list(counts.values())), task.info.train_rows)
+    seconds = []
+    for index in task.batch_plan.select_batch_rows(0, len(lengths), 0):
+        owners = divide_by_tokens(lengths[index], plan.workers)
+        passes = -(-np.bincount(owners) // (task.training.microbatch_size or len(index)))
+        seconds.append(pace.estimate_gradient_s(np.bincount(owners, lengths[index]), passes).max())
+    return float(np.mean(seconds))
+
+
+def stretch(pace: Pace, plan: FitPlan) -> Pace:
+    """Choose how many steps sleep, and by how much they are stretched."""
+    step_s = estimate_gradient_s(plan, pace)
+    slowdown = max(1.0, min(plan.workers / len(os.sched_getaffinity(0)), PACED_S / MIN_PACED_STEPS / step_s))
+    steps = min(max(round(PACED_S / slowdown / step_s), MIN_PACED_STEPS), MAX_PACED_STEPS)
+    return pace._replace(paced_steps=steps, slowdown=slowdown)
 
 
 def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Point:
     """Time one call of `fit` with paced workers, in a new session."""
-    ledger = folder / "ledger"
-    ledger.write_text("")
     problem.train.to_parquet(folder / "rows.parquet", index=False)
-    if cores == 1:
-        pace = pace._replace(slowdown=1.0, ledger=str(ledger))
+    pace = pace._replace(ledger=str(folder / "ledger.csv"))
     settings = {
         "spark.driver.memory": "4g",
         "spark.executorEnv.PACE": json.dumps(pace),
@@ -154,61 +200,83 @@ def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Poin
         "spark.ui.enabled": "false",
         "spark.ui.showConsoleProgress": "false",
     }
-    recorder = _StepRecorder()
     with SparkSession.builder.master(f"local[{cores}]").config(map=settings).getOrCreate() as spark:
         rows = spark.read.parquet(str(folder / "rows.parquet"))
         rows.count()  # the first job of a JVM is slow
         started = time.perf_counter()
-        model = sparkdl.fit(rows, problem.net, problem.spec, training={"dashboard": False}, callbacks=[recorder, QUIET])
+        model = sparkdl.fit(rows, problem.net, problem.spec, training={"dashboard": False}, callbacks=QUIET)
         call_s = time.perf_counter() - started
-    skipped = Counter[str]()
-    for kind, seconds in map(str.split, ledger.read_text().splitlines()):
-        skipped[kind] += float(seconds)
-    stretched_s = sum(model.history["seconds"])
-    steps_s = stretched_s / pace.slowdown + skipped["step"]
-    call_s += steps_s - stretched_s + skipped["inference"]
-    idle = compute_idle_share(recorder.machine[0], recorder.machine[-1])
+    ledger = pd.read_csv(pace.ledger, names=["kind", "step", "seconds"])
+    skipped = ledger.groupby("kind").seconds.sum()
+    starts = ledger[ledger.kind == "start"].groupby("step").seconds.mean().to_numpy()[WARM_UP_STEPS:]
+    assert len(starts) + WARM_UP_STEPS == model.updates, "each worker process must run one rank's steps"
+    if pace.paced_steps:
+        step_s = (starts[pace.paced_steps] - starts[0]) / pace.paced_steps / pace.slowdown
+    else:
+        step_s = np.diff(starts).mean() + skipped["skipped_step"] / model.updates
+    # The warm-up step counts as a usual one, and what it takes beyond that belongs to the time around the steps.
+    real_steps_s = starts[-1] - starts[0] + (WARM_UP_STEPS + 1) * np.median(np.diff(starts)[pace.paced_steps :])
+    around_s = call_s - real_steps_s + skipped.get("skipped_inference", 0.0)
+    steps_s = float(model.updates * step_s)
     workers, batch_size = (model.settings[f"training.{key}"].value for key in ("workers", "batch_size"))
-    return Point(cores, workers, batch_size, call_s, steps_s, idle)
+    return Point(cores, workers, batch_size, float(around_s + steps_s), steps_s, is_simulated=False)
 
 
-def simulate(sample: Problem, rows: int, pace: Pace, cores: int, largest: Point) -> Point:
-    """Simulate the steps of the planned fit, each of which waits for the worker with the most tokens."""
-    with open_simulation(sample) as simulation:
-        plan = simulation.plan(rows, cores)
-        task = plan.fit_spec
-        counts = task.info.lengths.rows_by_tokens
-        rng = np.random.default_rng(0)
-        lengths = rng.choice(np.repeat(list(counts), list(counts.values())), task.info.train_rows)
-        seconds = []
-        for index in task.batch_plan.select_batch_rows(0, len(lengths), 0):
-            owners = divide_by_tokens(lengths[index], plan.workers)
-            passes = -(-np.bincount(owners) // (task.training.microbatch_size or len(index)))
-            seconds.append(pace.estimate_gradient_s(np.bincount(owners, lengths[index]), passes).max() + pace.update_s)
-        cluster = Cluster(plan.workers, describe_link(BIT_S), CORES_PER_HOST, WITHIN_HOST)
-        steps_s = task.total_steps * simulation.simulate_step_s(rows, plan, cluster, np.array([np.mean(seconds)]))
+def simulate(simulation: _cluster.Simulation, rows: int, pace: Pace, cores: int, largest: Point) -> Point:
+    """Simulate the steps of the planned fit, and take the time around them from the largest real run."""
+    plan = simulation.plan(rows, cores)
+    task = plan.fit_spec
+    compute_s = estimate_gradient_s(plan, pace) + measure_update_s(task, plan.workers)
+    cluster = Cluster(plan.workers, describe_link(BIT_S), CORES_PER_HOST, WITHIN_HOST)
+    steps_s = task.total_steps * simulation.simulate_step_s(rows, plan, cluster, np.array([compute_s]))
     start_s = estimate_start_s(plan.workers, "network") - estimate_start_s(largest.workers, "network")
     call_s = largest.call_s - largest.steps_s + start_s + steps_s
-    return Point(cores, plan.workers, task.training.batch_size, call_s, steps_s, None)
+    return Point(cores, plan.workers, task.training.batch_size, call_s, steps_s, is_simulated=True)
 
 
-def measure(name: str, rows: int, cores: Sequence[int], slowdown: float) -> Iterator[dict[str, Any]]:
-    """Yield the times and the speedups of one model on one core and on each number of cores."""
+def measure_transformer(name: str, rows: int, cores: Sequence[int]) -> list[Point]:
+    """Time a named model's fit on one core and on each number of cores."""
     problem = load_problem(name, rows)
     sample = problem._replace(train=problem.train[:SAMPLE_ROWS])
-    pace = measure_pace(sample)._replace(slowdown=slowdown)
-    print(f"{name}: {pace}", flush=True)
+    pace = measure_pace(sample)
+    print(f"{name}: {1e3 * pace.pass_s:.1f} ms per pass, {1e3 * pace.token_s:.2f} ms per token", flush=True)
     points = []
-    # The first fit in a JVM is the slowest, and must not be the reference.
-    for count in sorted({1, *(count for count in cores if count <= MAX_REAL_CORES)}, reverse=True):
-        with tempfile.TemporaryDirectory() as folder:
-            points.append(run_on_spark(problem, pace, count, Path(folder)))
-    largest = points[0]
-    alone = points[-1]
-    points += [simulate(sample, rows, pace, count, largest) for count in cores if count > MAX_REAL_CORES]
-    for point in sorted(points):
-        speedups = {"call_speedup": alone.call_s / point.call_s, "steps_speedup": alone.steps_s / point.steps_s}
-        yield {"model": name, "rows": rows} | point._asdict() | speedups
+    with open_simulation(sample) as simulation:
+        # The first fit in a JVM is the slowest, and must not be the reference.
+        for count in sorted({1, *(count for count in cores if count <= MAX_REAL_CORES)}, reverse=True):
+            own = pace if count == 1 else stretch(pace, simulation.plan(rows, count))
+            with tempfile.TemporaryDirectory() as folder:
+                points.append(run_on_spark(problem, own, count, Path(folder)))
+        points += [simulate(simulation, rows, pace, count, points[0]) for count in cores if count > MAX_REAL_CORES]
+    return sorted(points)
+
+
+def simulate_resnet(cores: Sequence[int]) -> Iterator[Point]:
+    """Simulate the default fit of ResNet-20 on one core and on each number of cores."""
+    problem, _ = _cluster.load_problem(RESNET, Path())
+    with open_simulation(problem) as simulation:
+        for count in sorted({1, *cores}):
+            point = simulation.simulate(RESNET_ROWS, count)
+            steps_s = simulation.plan(RESNET_ROWS, count).fit_spec.total_steps * point.step_s
+            call_s = estimate_start_s(point.workers, "network") + steps_s
+            yield Point(count, point.workers, point.batch_size, call_s, steps_s, is_simulated=True)
+
+
+def measure(name: str, rows: int, cores: Sequence[int]) -> pd.DataFrame:
+    """Return the times and the speedups of one model, with a row for each number of cores."""
+    table = pd.DataFrame(simulate_resnet(cores) if name == RESNET else measure_transformer(name, rows, cores))
+    table.insert(0, "model", name)
+    table.insert(1, "rows", RESNET_ROWS if name == RESNET else rows)
+    return table.assign(call=table.call_s[0] / table.call_s, steps=table.steps_s[0] / table.steps_s)
+
+
+def list_misses(results: pd.DataFrame) -> Iterator[str]:
+    """Describe each measured speedup that is below its target."""
+    for row in results.to_dict("records"):
+        for part in ("steps", "call"):
+            target = TARGETS.get((row["model"], row["rows"], row["cores"], part), 0)
+            if row[part] < target:
+                yield f"missed: {row['model']} on {row['cores']} cores, {part}: {row[part]:.0f} instead of {target}"
 
 
 def plot(results: pd.DataFrame, path: Path) -> None:
@@ -218,7 +286,7 @@ def plot(results: pd.DataFrame, path: Path) -> None:
     figure = Figure(figsize=(7, 4.5), layout="constrained")
     axes = figure.subplots()
     for (name, rows), own in results.groupby(["model", "rows"]):
-        real = own[own.idle.notna()]
+        real = own[~own.is_simulated]
         axes.plot(own.cores, own.call_s.iloc[0] / own.cores, color="0.8", linewidth=1)
         (line,) = axes.plot(real.cores, real.call_s, "o-", label=f"{name}, {rows:,} rows")
         axes.plot(own.cores, own.call_s, "o--", fillstyle="none", color=line.get_color())
@@ -231,30 +299,31 @@ def plot(results: pd.DataFrame, path: Path) -> None:
 
 
 def main() -> None:
-    """Measure the models, and print one line for each number of cores."""
+    """Print a table for each model, and exit with an error if a target is missed."""
+    names = [*MODELS, RESNET]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("models", nargs="*", metavar="MODEL", default=list(MODELS), help=" or ".join(MODELS))
-    parser.add_argument("--rows", type=int, default=10_000)
+    parser.add_argument("models", nargs="*", metavar="MODEL", default=names, help=", ".join(names))
+    parser.add_argument("--rows", type=int, nargs="+", default=[10_000], help="of the transformers' fits")
     parser.add_argument("--cores", type=int, nargs="+", default=[16, 64, 256], help="one core is always measured")
-    parser.add_argument("--slowdown", type=float, default=1.0, help="factor by which the steps are stretched")
-    parser.add_argument("--json", type=Path, help="file of results")
+    parser.add_argument("--json", type=Path, help="file of results; fits that it already holds are not repeated")
     parser.add_argument("--plot", type=Path, help="PNG file")
     args = parser.parse_args()
-    if unknown := set(args.models) - MODELS.keys():
-        parser.error(f"MODEL must be one of {', '.join(MODELS)}; got {', '.join(sorted(unknown))}")
+    if unknown := set(args.models) - set(names):
+        parser.error(f"MODEL must be one of {', '.join(names)}; got {', '.join(sorted(unknown))}")
     os.environ["PYSPARK_PYTHON"] = sys.executable
-    results = []
+    results = json.loads(args.json.read_text()) if args.json and args.json.exists() else []
     for name in args.models:
-        for row in measure(name, args.rows, args.cores, args.slowdown):
-            results.append(row)
-            cells = (
-                f"{key} {value:.4g}" if isinstance(value, float) else f"{key} {value}" for key, value in row.items()
-            )
-            print(", ".join(cells), flush=True)
+        for rows in [RESNET_ROWS] if name == RESNET else args.rows:
+            if any((row["model"], row["rows"]) == (name, rows) for row in results):
+                continue
+            table = measure(name, rows, args.cores)
+            print(table.round(1).to_string(index=False), flush=True)
+            results += table.to_dict("records")
             if args.json:
                 args.json.write_text(json.dumps(results, indent=1))
     if args.plot:
         plot(pd.DataFrame(results), args.plot)
+    sys.exit("\n".join(list_misses(pd.DataFrame(results))) or None)
 
 
 if __name__ == "__main__":
