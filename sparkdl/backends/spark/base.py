@@ -204,14 +204,14 @@ class BaseSparkBackend(ABC):
 
     @contextmanager
     def _broadcast(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Only log errors of the cleanup: if Spark has exited, as after Ctrl-C, they would hide the real exception."""
+        """Broadcast a whole value, whether or not its arrays are retained, and destroy the broadcast on exit."""
         shared = self.broadcast_value(value)
         try:
             yield shared
         finally:
             try:
                 shared.destroy()
-            except SPARK_ENDED as e:
+            except SPARK_ENDED as e:  # as after Ctrl-C; raising it would hide the real exception
                 log.info("could not destroy a broadcast: %s", e)
 
     def tree_aggregate(
