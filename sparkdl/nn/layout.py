@@ -47,6 +47,11 @@ class FrozenParameters(Mapping[str, Any]):
         convert = np.array if copy else np.asarray
         self._values = {n: value if isinstance(value, Int8Matrix) else convert(value) for n, value in values.items()}
 
+    @property
+    def exact(self) -> FrozenParameters:
+        """The values before they were quantized for training, which the trained model keeps."""
+        return self
+
     def __getitem__(self, name: str) -> Any:
         """Return a frozen parameter as a read-only view or an int8 matrix."""
         value = self._values[name]

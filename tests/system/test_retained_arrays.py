@@ -75,7 +75,7 @@ def test_a_language_model_and_its_verdict_share_the_base_weights(spark, broadcas
     model = sparkdl.fit(spark.createDataFrame(rows), str(GOLDEN / "llama"), **options)
     W = find_weight(model, "block_0/up/W")
     arrays = find_weight(model, "tokens/E"), W, RotatedInt8Matrix.quantize(W).strips
-    assert list(map(broadcasts.count_copies, arrays)) == [1, 1, 1]
+    assert list(map(broadcasts.count_copies, arrays)) == [1, 0, 1]
     assert not any(array.tobytes() in content for array in arrays for content in broadcasts.list_alive())
     local = sparkdl.fit(rows, str(GOLDEN / "llama"), **options)
     np.testing.assert_allclose(model.params, local.params, atol=1e-5)
@@ -93,3 +93,19 @@ def test_the_probe_the_weights_of_rows_and_the_assessment_share_an_encoder(spark
     model = sparkdl.fit(spark.createDataFrame(rows), str(GOLDEN / "bert"), spec, **options)
     assert model.verdict.metrics
     assert broadcasts.count_copies(find_weight(model, "tokens/E")) == 1
+
+
+@pytest.mark.parametrize("loss", [None, nn.Quantile((0.1, 0.9))], ids=["classes", "calibrated"])
+def test_an_int8_fit_broadcasts_fewer_bytes_than_its_float_matrix_has(spark, broadcasts, monkeypatch, loss):
+    monkeypatch.setattr(sample, "MIN_SPREAD_WORK", 0)
+    monkeypatch.setattr(sample, "BYTE_WORK", 0)
+    x = np.random.default_rng(0).normal(size=(40, 512))
+    rows = pd.DataFrame({"x": x.tolist(), "y": x[:, 0] if loss else x[:, 0] > 0})
+    net = [nn.Dense(2048), nn.Tanh(), nn.Dense(2)]
+    spec = sparkdl.DataSpec(["x"], "y", valid_fraction=0.4 if loss else 0.0)
+    options = {"loss": loss, "freeze": ["dense_0"], "training": {"epochs": 1, "int8": True}}
+    model = sparkdl.fit(spark.createDataFrame(rows), net, spec, workers=2, **options)
+    W = find_weight(model, "dense_0/W")
+    assert 0.5 * W.nbytes < sum(map(len, broadcasts.values())) < 0.7 * W.nbytes  # W and its transpose in int8
+    local = sparkdl.fit(rows, net, spec, workers=1, **options)
+    assert model.verdict.metrics["loss"] == pytest.approx(local.verdict.metrics["loss"], rel=1e-5)

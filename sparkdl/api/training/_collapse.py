@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import numpy as np
 
@@ -20,6 +21,7 @@ def check_loss_cannot_collapse(model: Model, params: Array) -> None:
     terms = _split_outputs(model.loss, np.empty((0, *model.out_shape)))
     if not any(isinstance(loss, Reconstruction | Triplet) for loss, _ in terms):
         return
+    model = replace(model, constants=model.constants and model.constants.exact)  # int8 would exceed ROUNDING
     rng = np.random.default_rng(0)
     x = rng.integers(0, 2, (ROWS, *model.in_shape)).astype(np.float64)  # valid as indices too
     x[0] = 1

@@ -121,6 +121,9 @@ def train(
             on_start(fit_spec, run)
         Callbacks(plan.callbacks).start_phase("starting the workers")
         outcome.begin(run)
+        # Calibration and the verdict also use the int8 matrices, so the workers never need the exact ones.
+        fit_spec = _quantize_if_int8(fit_spec)
+        stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
         growth = FitGrowth(plan, dataset, run)
         try:
             first = train_on_shards(
@@ -173,6 +176,10 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     return fit_spec, run, writer
 
 
+def _quantize_if_int8(fit_spec: FitSpec) -> FitSpec:
+    return replace(fit_spec, model=quantize_frozen_weights(fit_spec.model)) if fit_spec.training.int8 else fit_spec
+
+
 def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, params: Array) -> Precision:
     """Replace "auto" by the checkpoint's choice or by the faster precision. Advise a long fit in float32."""
     training = fit_spec.training
@@ -186,7 +193,8 @@ def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, param
     with _limit_blas(fit_spec, dataset.shards, dataset.backend):
         if training.precision == "auto":
             return choose_precision(fit_spec, params, dataset.shards, dataset.backend)
-        if training.precision == "float32" and plan.workload.estimate_fit_s(plan.workers, "rare") > LONG_FIT_S:
+        is_float32 = training.precision == "float32" and not training.int8
+        if is_float32 and plan.workload.estimate_fit_s(plan.workers, "rare") > LONG_FIT_S:
             advise_on_precision(fit_spec, params, dataset.shards, dataset.backend)
     return training.precision
 
@@ -251,9 +259,7 @@ def train_on_shards(
     check_fit_compatibility(strategy, task)
     check_loss_cannot_collapse(task.model, run.params)
     warn_of_dense_updates(strategy, task)
-    exact = task.model
-    if task.training.int8:
-        task = replace(task, model=quantize_frozen_weights(exact))
+    task = _quantize_if_int8(task)
     with retain_arrays(backend, task.model.constants):
         task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
         task = add_divisor(task, shards, backend)
@@ -271,7 +277,7 @@ def train_on_shards(
             f"The trained weights must be finite; after step {run.step}, {_count_nonfinite(run.params):,} of "
             f"{run.params.size:,} are not. Lower the learning rates, or set training.clip_norm."
         )
-    model, params = nn.unfreeze(exact, run.params)
+    model, params = nn.unfreeze(task.model, run.params)
     metrics = task.metrics.metrics
     updates = run.step - first_step
     epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None

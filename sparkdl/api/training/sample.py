@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
 from sparkdl.nn import Model
 from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.train import MetricSet
 
@@ -85,7 +86,7 @@ def collect_samples(
     backend: Backend,
     columns: int,
     metrics: MetricSet | None,
-    constants: Mapping[str, Array] | None,
+    constants: FrozenParameters | None,
 ) -> dict[str, SplitSample]:
     """Sample the split "train" and, if it has rows, "valid".
 
@@ -112,22 +113,23 @@ def collect_samples(
         return samples
     last = requests[-1]
     rows = samples[last.split].labels
-    if constants is not None and len(shards.handles) > 1 and _pays_to_spread(trained, rows):
-        with backend.share((*refreeze(trained.model, trained.params, constants), info, metrics)) as shared:
+    # The driver also scores with the constants, so that int8 ones give the same result for any number of workers.
+    model, params = refreeze(trained.model, trained.params, constants or FrozenParameters({}))
+    if constants is not None and len(shards.handles) > 1 and _pays_to_spread(model, params, info, rows):
+        with backend.share((model, params, info, metrics)) as shared:
             sums = backend.tree_aggregate(shards, partial(_score_shard, shared, last), operator.add, 1)
     else:
-        sums = _score(trained.model, trained.params, info, metrics, rows)
+        sums = _score(model, params, info, metrics, rows)
     return samples | {last.split: samples[last.split]._replace(sums=sums)}
 
 
-def _pays_to_spread(trained: TrainedModel, rows: Rows) -> bool:
-    model = trained.model
+def _pays_to_spread(model: Model, params: Array, info: DataInfo, rows: Rows) -> bool:
     work: float = len(rows.y) * model.net.estimate_cost(model.in_shape).work
     if work and any(layer.skips_padding for layer, _ in iter_layers(model.net, model.in_shape)):
-        x = encode_out_of_fold(trained.data, rows.x[:MIN_ROWS])
+        x = encode_out_of_fold(info, rows.x[:MIN_ROWS])
         work *= np.count_nonzero(x) / x.size
     # The boundaries of the shards would change which rows a loss compares.
-    return not model.loss.compared_rows and work > max(MIN_SPREAD_WORK, BYTE_WORK * trained.params.nbytes)
+    return not model.loss.compared_rows and work > max(MIN_SPREAD_WORK, BYTE_WORK * params.nbytes)
 
 
 def count_scorable_rows(trained: TrainedModel) -> float:

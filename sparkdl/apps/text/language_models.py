@@ -87,7 +87,7 @@ class LanguageModelRecipe(Recipe):
 
 
 class _UntunedComparison(Finisher):
-    """Scores a sample of the rows in floating point, with and without the adapters."""
+    """Scores a sample of the rows with and without the adapters, on the base weights in the form that trained."""
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         if not loop.is_assessed:

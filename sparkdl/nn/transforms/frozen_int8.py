@@ -5,8 +5,13 @@ The parameter vector is unchanged, so strategies and checkpoints need no special
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn.layout import FrozenParameters
@@ -31,18 +36,33 @@ class _RotatedTwoWayMatrix(_TwoWayMatrix, RotatedInt8Matrix):
     """The same for a layer whose inputs have outliers."""
 
 
+class _QuantizedParameters(FrozenParameters):
+    """Frozen parameters with int8 matrices. The exact matrices are not pickled, so workers never receive them."""
+
+    def __init__(self, exact: FrozenParameters, matrices: Mapping[str, Int8Matrix]) -> None:
+        super().__init__({**exact, **matrices}, copy=False)
+        self._exact = exact
+
+    @property
+    def exact(self) -> FrozenParameters:
+        return self._exact
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial(FrozenParameters, copy=False), (self._values,)
+
+
 def quantize_frozen_weights(model: Model) -> Model:
-    """Return a model with the same parameter vector, whose large frozen dense matrices are int8."""
+    """Return a model with the same parameter vector, whose large frozen dense matrices are int8. It is idempotent."""
     frozen = model.layout.constants
     outliers = {
         name: has_outliers
         for name, has_outliers in list_dense_weights(model.net, model.in_shape)
-        if name in frozen and min(frozen[name].shape) >= MIN_DIM
+        if isinstance(frozen.get(name), np.ndarray) and min(frozen[name].shape) >= MIN_DIM
     }
     with ThreadPoolExecutor(min(MAX_THREADS, available_cpus())) as pool:
         quantized = pool.map(_quantize_both_ways, map(frozen.get, outliers), outliers.values())
         matrices = dict(zip(outliers, quantized, strict=True))
-    return replace(model, constants=FrozenParameters({**frozen, **matrices}, copy=False)) if matrices else model
+    return replace(model, constants=_QuantizedParameters(frozen, matrices)) if matrices else model
 
 
 def _quantize_both_ways(W: Array, has_outliers: bool) -> _TwoWayMatrix:

@@ -80,10 +80,11 @@ def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | I
     return frozen_model, pack_parameters(frozen_model, model.layout.view_by_name(params), params.dtype)
 
 
-def refreeze(model: Model, params: Array, constants: Mapping[str, Array]) -> tuple[Model, Array]:
-    """Undo `unfreeze` for the parameters that still equal the `constants`, whose arrays the new model shares."""
+def refreeze(model: Model, params: Array, constants: FrozenParameters) -> tuple[Model, Array]:
+    """Undo `unfreeze` for the parameters that have not changed. The new model shares the `constants`, even in int8."""
     views = model.layout.view_by_name(params)
-    equal = {name: value for name, value in constants.items() if name in views and np.array_equal(value, views[name])}
+    exact = constants.exact
+    equal = {name: constants[name] for name in constants if name in views and np.array_equal(exact[name], views[name])}
     if not equal:
         return model, params
     frozen = replace(model, constants=FrozenParameters({**model.layout.constants, **equal}, copy=False))
@@ -110,7 +111,8 @@ def unfreeze(model: Model, params: Array) -> tuple[Model, Array]:
     """
     if model.constants is None:
         return model, params
-    unfrozen, values = replace(model, constants=None), {**model.layout.view_by_name(params), **model.constants}
+    unfrozen = replace(model, constants=None)
+    values = {**model.layout.view_by_name(params), **model.constants.exact}
     return unfrozen, pack_parameters(unfrozen, values, params.dtype)
 
 

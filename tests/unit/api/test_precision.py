@@ -175,6 +175,8 @@ def test_only_a_long_fit_that_would_gain_says_so(speedups, caplog, monkeypatch):
     fit(precision="float32")
     assert '"auto"' not in caplog.text
     speedups[0] = 2.5
+    fit(precision="float32", training={"int8": True, "epochs": 1})
+    assert '"auto"' not in caplog.text
     np.testing.assert_array_equal(fit(precision="float32").params, exact.params)
     assert '"auto", the workers would compute gradients 2.5 times' in caplog.text
 

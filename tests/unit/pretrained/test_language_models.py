@@ -68,10 +68,11 @@ def test_a_fit_learns_the_answers_and_beats_the_untuned_model(model, untuned):
     assert "untuned model" in str(model.verdict)
 
 
-def test_the_verdict_measures_both_models_on_the_validation_rows(untuned):
-    tuned = fit_briefly(UNEVEN, label="y", valid=ROWS[:20], training={"int8": True})
-    assert tuned.verdict.baseline == pytest.approx(untuned.evaluate(ROWS[:20], 1), rel=1e-5)
-    assert tuned.verdict.metrics == pytest.approx(tuned.evaluate(ROWS[:20], 1), rel=1e-5)
+@pytest.mark.parametrize(("int8", "tolerance"), [(False, 1e-5), (True, 0.02)])
+def test_the_verdict_measures_both_models_on_the_validation_rows(untuned, int8, tolerance):
+    tuned = fit_briefly(UNEVEN, label="y", valid=ROWS[:20], training={"int8": int8})
+    assert tuned.verdict.baseline == pytest.approx(untuned.evaluate(ROWS[:20], 1), rel=tolerance)
+    assert tuned.verdict.metrics == pytest.approx(tuned.evaluate(ROWS[:20], 1), rel=tolerance)
 
 
 @pytest.mark.long
@@ -134,9 +135,11 @@ def test_answers_from_a_csv_file_stay_as_they_are_written(untuned, tmp_path):
     rows = pa.table({"prompt": ["which code is it?", "null", "what is the sum?"], "y": ["007", "1.50", "12"]})
     rows.to_pandas().to_csv(tmp_path / "rows.csv", index=False)
     expected = untuned.evaluate(rows, 1)["loss"]
-    assert fit_briefly(str(tmp_path / "rows.csv"), label="y").verdict.baseline["loss"] == pytest.approx(expected)
+    fitted = fit_briefly(str(tmp_path / "rows.csv"), label="y", training={"int8": False})
+    assert fitted.verdict.baseline["loss"] == pytest.approx(expected)
     options = "--label", "y", "--set", f'model.name="{LLAMA}"', "--output", tmp_path / "model"
-    require_success("train", "--data", tmp_path / "rows.csv", *options, "--set", "data.valid_fraction=0.0")
+    settings = "--set", "data.valid_fraction=0.0", "--set", "training.int8=false"
+    require_success("train", "--data", tmp_path / "rows.csv", *options, *settings)
     assert sparkdl.load(tmp_path / "model").verdict.baseline["loss"] == pytest.approx(expected)
 
 
