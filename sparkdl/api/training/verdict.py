@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 # likelihood ratio of 20), and raises the accuracy or the AUC by up to about 1.5 / sqrt(n) (three standard errors).
 CHANCE_LOSS_ROWS = 6.0
 LOSS_MARGINS = (0.001, 0.1)
+INT8_MARGIN = 0.02  # int8 raised the loss of an untuned language model by 0.9 %, and that of the tuned one by 0.2 %
 SCORES = ("accuracy", "auc")
 MAX_NAMED_LEAKS = 5
 STALE_LOSS_SHARE = 0.25  # of the baseline's loss

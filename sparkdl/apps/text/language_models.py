@@ -18,7 +18,7 @@ from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
-from sparkdl.api.training.verdict import add_verdict, beats_baseline
+from sparkdl.api.training.verdict import INT8_MARGIN, add_verdict, beats_baseline
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.generation import GENERATION, find_decoder, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model
@@ -108,6 +108,8 @@ def _compute_verdict(model: TrainedModel, loop: FinishedLoop) -> Verdict:
     tuned, untuned = map(metrics.results, sums)
     _, tokens, sampled = sums[0, :3]
     beats = beats_baseline(tuned, untuned, "loss", math.ceil(tokens)) if tuned else None
+    if beats and loop.fit_spec.training.int8:  # the adapters also learn to offset the rounding
+        beats = tuned["loss"] < (1 - INT8_MARGIN) * untuned["loss"]
     warnings = []
     if beats is False:
         warnings.append(

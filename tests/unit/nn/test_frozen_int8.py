@@ -137,3 +137,15 @@ def test_derived_models_share_the_frozen_arrays_that_have_not_changed():
     (table,) = (value for name, value in frozen.constants.items() if name.endswith("tokens/E"))
     for derived in (again, quantize_frozen_weights(frozen), remove_head(frozen, rest)[0]):
         assert any(value.base is table.base for value in derived.constants.values() if isinstance(value, np.ndarray))
+
+
+def test_quantized_weights_unfreeze_exactly_and_refreeze_in_int8():
+    model, params, _ = build("text", width=64)
+    frozen, rest = nn.freeze(model, params, ["*/W"])
+    quantized = quantize_frozen_weights(frozen)
+    assert quantize_frozen_weights(quantized) is quantized
+    np.testing.assert_array_equal(nn.unfreeze(quantized, rest)[1], params)
+    matrices = {name: W for name, W in quantized.constants.items() if isinstance(W, Int8Matrix)}
+    again, _ = refreeze(model, params, quantized.constants)
+    assert matrices
+    assert all(again.constants[name] is W for name, W in matrices.items())

@@ -75,6 +75,13 @@ def test_the_verdict_measures_both_models_on_the_validation_rows(untuned, int8, 
     assert tuned.verdict.metrics == pytest.approx(tuned.evaluate(ROWS[:20], 1), rel=tolerance)
 
 
+@pytest.mark.parametrize("int8", [False, True])
+def test_a_gain_that_int8_could_explain_does_not_count(monkeypatch, int8):
+    monkeypatch.setattr("sparkdl.apps.text.language_models.beats_baseline", lambda *arguments: True)
+    tuned = fit_briefly(UNEVEN, label="y", optimizer=sparkdl.optim.SGD(1e-5), training={"int8": int8})
+    assert tuned.verdict.beats_baseline is not int8
+
+
 @pytest.mark.long
 def test_the_report_shows_answers_before_and_after(model):
     rows = pa.table({"prompt": [*PROMPTS, "<b>"], "y": [*ANSWERS, "x"]})
