@@ -48,10 +48,12 @@ class Int8Matrix:
         """Quantize float weights W (K, M), keeping |w| <= 127 and the kernel's partial sums within 16 bits."""
         shape = W.shape
         W = W.reshape(math.prod(shape[:-1]), shape[-1])
-        scale = np.maximum(
-            np.abs(W).max(axis=0, initial=0) / LARGEST, _compute_accumulator_bounds(W) / (LARGEST_SUM - ROUNDING_MARGIN)
-        )
-        w = np.rint(W / np.where(scale > 0, scale, 1))
+        size = np.abs(W)
+        bounds = _compute_accumulator_bounds(size)
+        scale = np.maximum(size.max(axis=0, initial=0) / LARGEST, bounds / (LARGEST_SUM - ROUNDING_MARGIN))
+        # In place, because the page faults of a new array cost more than its arithmetic.
+        w = np.divide(W, np.where(scale > 0, scale, 1), out=size)
+        np.rint(w, out=w)
         squares = np.einsum("km,km->m", w, w)
         # Refit the scale to the rounded weights by least squares.
         scale = np.where(squares > 0, np.einsum("km,km->m", W, w) / np.maximum(squares, 1), 1).astype(W.dtype)
@@ -65,7 +67,7 @@ class Int8Matrix:
         """
         shape = w.shape
         w = w.reshape(math.prod(shape[:-1]), shape[-1])
-        if (_compute_accumulator_bounds(w.astype(scale.dtype)) > LARGEST_SUM).any():
+        if (_compute_accumulator_bounds(np.abs(w, dtype=np.int16)) > LARGEST_SUM).any():
             return cls.quantize(w.reshape(shape) * scale)
         padded = _pad_to_tiles(w)
         interleaved = np.stack([padded[k::4] for k in range(4)], axis=2)  # NumPy transposes single bytes slowly
@@ -148,14 +150,15 @@ def _compute_quantization_params(x: Array) -> tuple[Array, Array, Array]:
         return rate, np.rint(-np.where(finite, low, 0) * rate), np.where(finite, span / STEPS, np.nan)
 
 
-def _compute_accumulator_bounds(w: Array) -> Array:
-    """Return, per column of w (K, M), the largest sum of |w| that shares a 16-bit accumulator.
+def _compute_accumulator_bounds(size: Array) -> Array:
+    """Return, per column of the absolute weights `size` (K, M), the largest sum that shares a 16-bit accumulator.
 
     Within a group of 16 rows, one accumulator takes rows 0, 1, 4, 5, ... and the other rows 2, 3, 6, 7, ...
     """
-    size = np.abs(_pad_to_tiles(w))
-    sums: Array = size.reshape(-1, GROUP // 4, 2, 2, size.shape[1]).sum(axis=(1, 3)).max(axis=(0, 1), initial=0)
-    return sums[: w.shape[1]]
+    padded = _pad_to_tiles(size)
+    groups = padded.reshape(-1, GROUP // 4, 2, 2, padded.shape[1])
+    sums: Array = groups.sum(axis=(1, 3), dtype=size.dtype).max(axis=(0, 1), initial=0)
+    return sums[: size.shape[1]]
 
 
 def _pad_to_tiles(w: Array) -> Array:

@@ -145,10 +145,11 @@ class ModelSource:
             raise self._build_corrupt_file_error(filename, e) from e
         tensors = dict[str, Array]()
         for name, entry in entries:
+            raw = entry.pop("data")  # so that the next tensors reuse its memory
             if entry["dtype"] == "BF16":  # the upper half of a float32
-                values = np.left_shift(np.frombuffer(entry["data"], "<u2"), 16, dtype=np.uint32).view(np.float32)
+                values = np.left_shift(np.frombuffer(raw, "<u2"), 16, dtype=np.uint32).view(np.float32)
             elif entry["dtype"] in FLOAT_TYPES:
-                values = np.frombuffer(entry["data"], FLOAT_TYPES[entry["dtype"]]).astype(np.float32, copy=False)
+                values = np.frombuffer(raw, FLOAT_TYPES[entry["dtype"]]).astype(np.float32, copy=False)
             else:
                 continue
             tensors[name] = values.reshape(entry["shape"])
