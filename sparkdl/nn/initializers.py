@@ -38,6 +38,17 @@ def initialize_in_place(parameter: Array, init: Initializer, rng: np.random.Gene
         chunk[...] = init.rows(rng, offset, chunk.shape)
 
 
+def skip_draws(parameter: Array, init: Initializer, rng: np.random.Generator) -> None:
+    """Advance `rng` as `initialize_in_place` would. The parameter's values are undefined afterwards."""
+    bits = rng.bit_generator
+    # A uniform value takes one step, but a normal one a varying number. `advance` would drop a buffered half word.
+    is_uniform = type(init) in (GlorotUniform, HeUniform, LecunUniform)
+    if is_uniform and isinstance(bits, np.random.PCG64) and not bits.state["has_uint32"]:
+        bits.advance(parameter.size)
+    else:
+        initialize_in_place(parameter, init, rng)
+
+
 def _draw_uniform(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
     limit = math.sqrt(3 * variance)  # U(-a, a) has variance a^2 / 3
     return rng.uniform(-limit, limit, shape)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_PARAMETERS
 from sparkdl.nn._autodiff.passes import ParamTree
-from sparkdl.nn.initializers import initialize_in_place
+from sparkdl.nn.initializers import initialize_in_place, skip_draws
 from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
 
@@ -181,19 +181,21 @@ class Layout:
             entries.append((parent, leaf, segment))
         return entries
 
-    def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
+    def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32, *, skip: Container[str] = ()) -> Array:
         """Draw every parameter from its initializer, in the order of the flat vector.
 
         Args:
             rng: Random generator to draw the values from.
             dtype: Floating-point type of the parameters.
+            skip: Names of parameters to leave undefined. The others get the same values as without it.
 
         Returns:
             A new parameter vector of shape (size,).
         """
         vec = np.empty(self.size, dtype)
         for name, view in self.view_by_name(vec).items():
-            initialize_in_place(view, self._specs[name].init, rng)
+            initialize = skip_draws if name in skip else initialize_in_place
+            initialize(view, self._specs[name].init, rng)
         return vec
 
     def shapes(self) -> dict[str, tuple[int, ...]]:

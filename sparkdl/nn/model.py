@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -166,12 +166,13 @@ class Model:
         vars(model)["_check_raw_inputs"] = RawInputCheck(mean, std)
         return model
 
-    def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
+    def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32, *, skip: Container[str] = ()) -> Array:
         """Draw initial values for the model's parameters.
 
         Args:
             rng: Random generator to draw the values from.
             dtype: Floating-point type of the parameters.
+            skip: Names of parameters to leave undefined. The others get the same values as without it.
 
         Returns:
             A flat parameter vector of shape (layout.size,).
@@ -184,7 +185,7 @@ class Model:
             with suppress(OSError):  # the platform does not report free memory
                 free = available_memory()
                 require_memory(self, lambda m: {"weights": m.layout.size * itemsize}, free, where="in this process")
-        return self.layout.init(rng, dtype)
+        return self.layout.init(rng, dtype, skip=skip)
 
     def choose_inference_batch_size(self, dtype: DTypeLike) -> int:
         """Choose how many samples each forward pass processes during inference.

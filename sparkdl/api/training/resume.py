@@ -39,11 +39,12 @@ from sparkdl.defaults.resuming import build_record, find_stored_values
 from sparkdl.defaults.version_choice import inherit_preprocessing_defaults
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Layer, Layout, OperatorGraph, freeze, has_affine_output
+from sparkdl.nn import Layer, Layout, OperatorGraph, has_affine_output
 from sparkdl.nn.bags import BAG_PREFIX, infer_tabular_arguments
 from sparkdl.nn.codec import decode_layer, encode
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.transforms.quantize import export_int8_tensors
+from sparkdl.nn.transforms.transfer import freeze_pretrained
 from sparkdl.storage.location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import compute_checksum, from_safetensors
@@ -293,11 +294,15 @@ class StartingPoint:
             replace(self, same=self.same and not is_explicit).check_checkpoint_compatibility(
                 [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
             )
-        params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
-        _initialize_output_bias(task, params)
         inputs = choose_input_recipe(info)
         frozen = [*inputs.list_frozen_patterns(task), *frozen]
-        task, input_metadata = inputs.initialize(task, params, self.weights is not None, self.checkpoint)
+        task, pretrained, input_metadata = inputs.initialize(task, self.weights is not None, self.checkpoint)
+        params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype, skip=pretrained)
+        _initialize_output_bias(task, params)
+        if self.weights is not None or not frozen:  # otherwise the frozen model takes them without a copy
+            for name, view in task.model.layout.view_by_name(params).items():
+                if name in pretrained:
+                    view[...] = pretrained.pop(name)
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
             weights = self.weights
@@ -309,7 +314,7 @@ class StartingPoint:
         task = replace(task, model=task.model.without_initial_values())  # the workers get `params`
         if frozen:
             try:
-                model, params = freeze(task.model, params, frozen)
+                model, params = freeze_pretrained(task.model, params, frozen, pretrained)
             except ValueError as e:
                 raise ConfigError(f"model.freeze: {e}") from e
             if self.checkpoint is not None:

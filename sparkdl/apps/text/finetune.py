@@ -65,6 +65,14 @@ def copy_pretrained_encoder_weights(
     """
     views = model.layout.view_by_name(params)
     prefixes = prefixes or list(find_encoders(model.net, model.in_shape))
+    for name, value in name_encoder_weights(model, encoders, prefixes).items():
+        views[name][...] = value
+
+
+def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Sequence[str]) -> dict[str, Array]:
+    """Return the encoders' weights by the model's parameter names. Raise ConfigError unless they fit the model."""
+    shapes = model.layout.shapes()
+    weights = {}
     if encoders and len(prefixes) != len(encoders):
         raise ConfigError(
             f"The network must have one encoder per fine-tuned column. {len(encoders)} columns are fine-tuned, but the "
@@ -73,12 +81,13 @@ def copy_pretrained_encoder_weights(
         )
     for prefix, encoder in zip(prefixes, encoders, strict=False):
         for name, value in encoder.weights.items():
-            if prefix + name not in views or views[prefix + name].shape != value.shape:
+            if shapes.get(prefix + name) != value.shape:
                 raise ConfigError(
                     f"The layer {prefix.rstrip('/')!r} must have the architecture of {encoder.name!r}, but has no "
                     f"parameter {name} of shape {value.shape}. Build it with that encoder's to_finetuning_layer."
                 )
-            views[prefix + name][...] = value
+            weights[prefix + name] = value
+    return weights
 
 
 def match_columns_to_encoders(net: Layer, info: DataInfo) -> list[str]:

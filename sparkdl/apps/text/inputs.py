@@ -88,11 +88,11 @@ class TextInputs(InputRecipe):
         return defaults.starts_from_prior(task)
 
     def initialize(
-        self, task: FitSpec, params: Array, has_weights: bool, checkpoint: Checkpoint | None
-    ) -> tuple[FitSpec, dict[str, Any]]:
+        self, task: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
+    ) -> tuple[FitSpec, dict[str, Array], dict[str, Any]]:
         info = task.info
         if not (tuned := list_finetuned_encoders(info)):
-            return task, {}
+            return task, {}, {}
         if not has_weights and not all(encoder.weights for encoder in tuned):
             raise ConfigError(
                 "A new network cannot reuse a fine-tuned encoder from another model's DataSpec, which lacks the "
@@ -102,10 +102,10 @@ class TextInputs(InputRecipe):
         if checkpoint is not None:
             recorded = checkpoint.get_run_metadata("encoders")
             prefixes = finetune.keep_checkpoint_pairing(task.model.net, info, prefixes, recorded)
-        finetune.copy_pretrained_encoder_weights(task.model, params, tuned, prefixes=prefixes)
+        pretrained = finetune.name_encoder_weights(task.model, tuned, prefixes)
         if has_weights or checkpoint is not None:
             task = replace(task, info=drop_fine_tuned_encoder_weights(info))
-        return task, {"encoders": prefixes}
+        return task, pretrained, {"encoders": prefixes}
 
     def prepare_training(self, task: FitSpec, run: TrainState, shards: Shards, backend: Backend) -> FitSpec:
         # Only the encoders of a new model still hold their weights.

@@ -63,15 +63,25 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     Raises:
         ValueError: If a pattern matches nothing, or no trainable parameter remains.
     """
+    return freeze_pretrained(model, params, patterns, {})
+
+
+def freeze_pretrained(
+    model: Model, params: Array, patterns: Sequence[str], pretrained: Mapping[str, Array]
+) -> tuple[Model, Array]:
+    """Do `freeze` with some values taken from `pretrained`, whose arrays the model shares and which must not change."""
     model, params = unfreeze(model, params)
     views = model.layout.view_by_name(params)
-    chosen = match_parameters(views, patterns)
-    frozen, rest = freeze_at_values(model, params, {name: views[name] for name in chosen})
+    constants = {
+        name: np.ascontiguousarray(pretrained[name], params.dtype) if name in pretrained else views[name].copy()
+        for name in match_parameters(views, patterns)
+    }
+    frozen = replace(model, constants=FrozenParameters(constants, copy=False) or None)
     if not frozen.layout.num_trainable:
         raise InvalidValueError(
             f"{list(patterns)} freezes all parameters, and nothing is left to train. Exclude a layer with '!name'."
         )
-    return frozen, rest
+    return frozen, pack_parameters(frozen, {**views, **pretrained}, params.dtype)
 
 
 def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:

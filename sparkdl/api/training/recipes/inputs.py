@@ -62,13 +62,13 @@ class InputRecipe:
         return False
 
     def initialize(
-        self, task: FitSpec, params: Array, has_weights: bool, checkpoint: Checkpoint | None
-    ) -> tuple[FitSpec, dict[str, Any]]:
-        """Set the input layers' initial weights, in place. Return the fit, and metadata for its checkpoints.
+        self, task: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
+    ) -> tuple[FitSpec, dict[str, Array], dict[str, Any]]:
+        """Return the fit, the input layers' pretrained weights by name, and metadata for the fit's checkpoints.
 
         `has_weights` says that a stored model's weights are copied afterwards.
         """
-        return task, {}
+        return task, {}, {}
 
     def prepare_training(self, task: FitSpec, run: TrainState, shards: Shards, backend: Backend) -> FitSpec:
         """Do any work on the rows that precedes the first step, and return the fit to send to the workers."""
