@@ -63,15 +63,25 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     Raises:
         ValueError: If a pattern matches nothing, or no trainable parameter remains.
     """
+    return freeze_pretrained(model, params, patterns, {})
+
+
+def freeze_pretrained(
+    model: Model, params: Array, patterns: Sequence[str], pretrained: Mapping[str, Array]
+) -> tuple[Model, Array]:
+    """Do `freeze` with some values taken from `pretrained`, whose arrays the model shares and which must not change."""
     model, params = unfreeze(model, params)
     views = model.layout.view_by_name(params)
-    chosen = match_parameters(views, patterns)
-    frozen, rest = freeze_at_values(model, params, {name: views[name] for name in chosen})
+    constants = {
+        name: np.ascontiguousarray(pretrained[name], params.dtype) if name in pretrained else views[name].copy()
+        for name in match_parameters(views, patterns)
+    }
+    frozen = replace(model, constants=FrozenParameters(constants, copy=False) or None)
     if not frozen.layout.num_trainable:
         raise InvalidValueError(
             f"{list(patterns)} freezes all parameters, and nothing is left to train. Exclude a layer with '!name'."
         )
-    return frozen, rest
+    return frozen, pack_parameters(frozen, {**views, **pretrained}, params.dtype)
 
 
 def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:
@@ -80,10 +90,11 @@ def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | I
     return frozen_model, pack_parameters(frozen_model, model.layout.view_by_name(params), params.dtype)
 
 
-def refreeze(model: Model, params: Array, constants: Mapping[str, Array]) -> tuple[Model, Array]:
-    """Undo `unfreeze` for the parameters that still equal the `constants`, whose arrays the new model shares."""
+def refreeze(model: Model, params: Array, constants: FrozenParameters) -> tuple[Model, Array]:
+    """Undo `unfreeze` for the parameters that have not changed. The new model shares the `constants`, even in int8."""
     views = model.layout.view_by_name(params)
-    equal = {name: value for name, value in constants.items() if name in views and np.array_equal(value, views[name])}
+    exact = constants.exact
+    equal = {name: constants[name] for name in constants if name in views and np.array_equal(exact[name], views[name])}
     if not equal:
         return model, params
     frozen = replace(model, constants=FrozenParameters({**model.layout.constants, **equal}, copy=False))
@@ -110,7 +121,8 @@ def unfreeze(model: Model, params: Array) -> tuple[Model, Array]:
     """
     if model.constants is None:
         return model, params
-    unfrozen, values = replace(model, constants=None), {**model.layout.view_by_name(params), **model.constants}
+    unfrozen = replace(model, constants=None)
+    values = {**model.layout.view_by_name(params), **model.constants.exact}
     return unfrozen, pack_parameters(unfrozen, values, params.dtype)
 
 
