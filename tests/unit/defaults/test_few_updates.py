@@ -105,10 +105,22 @@ def test_the_cluster_changes_nothing(strategy):
 
 
 @pytest.mark.parametrize("spec", [CLASSIFIER, TAGGER], ids=["classifier", "tagger"])
-def test_a_larger_batch_raises_the_rate_and_the_epochs_only_to_keep_75_updates(spec):
-    small, large, huge = (plan(10_000, spec, training={"batch_size": size}).fit_spec for size in (128, 256, 512))
-    assert [each.training.epochs for each in (small, large, huge)] == [2, 2, 4]
-    assert small.optimizer.lr < large.optimizer.lr <= 0.02
+def test_a_larger_batch_gets_a_higher_rate(spec):
+    options = [{"batch_size": size, "epochs": 2} for size in (128, 512, 4096)]
+    small, large, huge = (plan(10_000, spec, training=each).fit_spec.optimizer.lr for each in options)
+    assert large == pytest.approx(2 * small, rel=0.02)
+    assert large < huge <= 0.02
+
+
+@pytest.mark.parametrize(
+    ("spec", "net"), [(CLASSIFIER, BERT), (TAGGER, BERT), (ANSWERS, LLAMA)], ids=["classifier", "tagger", "answers"]
+)
+def test_a_batch_size_keeps_the_epochs_of_version_9(spec, net):
+    """With fewer epochs, a released program that sets the batch size would train a worse model."""
+    specs = (spec | {"defaults_version": version} for version in (10, 9))
+    new, released = (plan(6000, each, net, training={"batch_size": 256}).fit_spec for each in specs)
+    assert isinstance(new.optimizer, Muon)
+    assert new.training.epochs == released.training.epochs > 2
 
 
 @pytest.mark.parametrize(
