@@ -28,6 +28,8 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
         given = config.get_user_specified_section(name)
         if name in table and (given is None or isinstance(given, Mapping)):
             omitted[name] = {key: value for key, value in table[name].items() if key not in (given or ())}
+        elif name in table:
+            omitted[name] = {key: value for key, value in table[name].items() if is_omitted(value)}
     for name in SELECTORS:
         defaults = SCHEMA.dump(type(getattr(config, name))())
         unset = {key: value for key, value in table[name].items() if f"{name}.{key}" not in config.given}
@@ -52,7 +54,7 @@ def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[s
         if not isinstance(section, Mapping) or _is_replaced(section, recorded):
             continue
         kept = {key: value for key, value in section.items() if key not in recorded or _is_edited(value, recorded[key])}
-        if kept and name == "loss":
+        if kept and name == "loss" and "name" not in kept:
             continue  # a loss has no overrides without a name
         if kept:
             result[name] = kept

@@ -8,14 +8,17 @@ from dataclasses import dataclass
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 ABSENT = 0  # the ID of a hard negative that a row does not have
+GROUP_SIZE = 32  # also that of validation and evaluation, if training compares whole minibatches
 MIN_NORM = 1e-12
 
 
+@allow_omitting("group_size", dumps_omitted=True)
 @dataclass(frozen=True)
 class InBatchContrastive(Loss):
     """Cross-entropy of picking each query's positive among a group of rows (InfoNCE; van den Oord et al. 2018).
@@ -34,37 +37,42 @@ class InBatchContrastive(Loss):
     Args:
         scale: Factor on the cosine similarities, the inverse of the temperature.
         group_size: Approximate number of rows that are compared with each other. `fit` divides each minibatch into
-            groups that do not depend on the number of workers.
+            groups that do not depend on the number of workers. With None, the rows of an update form one group, and
+            the network trains in evaluation mode, without dropout. If omitted, the task "text_pairs" chooses None.
     """
 
     scale: float = 20.0
-    group_size: int = 32
+    group_size: int | None = GROUP_SIZE
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
         if not 0 < self.scale < math.inf:
             raise InvalidValueError(f"InBatchContrastive(scale={self.scale}): the scale must be finite and positive.")
-        check_positive("InBatchContrastive", "group_size", self.group_size)
+        if self.group_size is not None:
+            check_positive("InBatchContrastive", "group_size", self.group_size)
 
     @property
     def compared_rows(self) -> int:
-        return self.group_size
+        return self.group_size or GROUP_SIZE
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         if y.shape != z.shape[:2]:
             raise InvalidValueError(f"InBatchContrastive needs one ID per text, shape {z.shape[:2]}; got {y.shape}.")
         w = resolve_sample_weights(w, len(z))
-        if not len(z):
+        own = np.flatnonzero(w)  # a worker gives no weight to the queries that the others rank
+        if not len(own):
             return 0.0, 0.0, np.zeros_like(z)
         u, norms = _normalize(z.astype(np.float64))
-        logits = self.scale * compare_with_candidates(z, y)
+        logits = self.scale * compare_with_candidates(z, y, own)
         logits -= logits.max(axis=1, keepdims=True)
         log_p = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
-        dcos = self.scale * w[:, None] * (np.exp(log_p) - np.eye(*log_p.shape))
-        du = np.empty_like(u)
-        du[:, 0] = dcos @ _list_candidates(u)
-        du[:, 1:] = (dcos.T @ u[:, 0]).reshape(-1, len(z), z.shape[2]).swapaxes(0, 1)
+        is_positive = own[:, None] == np.arange(log_p.shape[1])
+        dcos = self.scale * w[own, None] * (np.exp(log_p) - is_positive)
+        du = np.zeros_like(u)
+        du[own, 0] = dcos @ _list_candidates(u)
+        du[:, 1:] = (dcos.T @ u[own, 0]).reshape(-1, len(z), z.shape[2]).swapaxes(0, 1)
         dz = (du - u * (u * du).sum(axis=2, keepdims=True)) / norms
-        return float(-w @ log_p.diagonal()), float(w.sum()), dz.astype(z.dtype)
+        return float(-w[own] @ log_p[is_positive]), float(w.sum()), dz.astype(z.dtype)
 
     def to_predictions(self, z: Array) -> Array:
         u, _ = _normalize(z)
@@ -81,19 +89,25 @@ class InBatchContrastive(Loss):
             )
 
 
-def compare_with_candidates(z: Array, ids: Array) -> Array:
-    """Compute the cosine similarities (N, (K - 1) N) of queries and candidates, from embeddings z (N, K, D).
+def shares_negatives(loss: object) -> bool:
+    """Return whether a loss ranks each query against all texts of an update."""
+    return isinstance(loss, InBatchContrastive) and loss.group_size is None
 
-    The diagonal holds each query's own positive. Any other candidate that is not a negative of the query gets -inf.
+
+def compare_with_candidates(z: Array, ids: Array, own: Array) -> Array:
+    """Compute the cosine similarities (Q, (K - 1) N) of the queries `own` (Q,) and candidates, from z (N, K, D).
+
+    Column n holds the positive of row n. Any other candidate that is not a negative of a query gets -inf.
     """
     u, _ = _normalize(z.astype(np.float64))
-    queries = ids[:, :1]
+    queries = ids[own, :1]
     candidates = _list_candidates(ids)
-    has_same_query = (queries == queries.T).astype(np.float32)
-    is_answer = has_same_query @ (ids[:, 1:2] == candidates).astype(np.float32) > 0
+    pairs = ids[np.isin(ids[:, 0], queries)]
+    has_same_query = (queries == pairs[:, 0]).astype(np.float32)
+    is_answer = has_same_query @ (pairs[:, 1:2] == candidates).astype(np.float32) > 0
     is_excluded = is_answer | (candidates == queries) | (candidates == ABSENT)
-    np.fill_diagonal(is_excluded, False)
-    return np.where(is_excluded, -np.inf, u[:, 0] @ _list_candidates(u).T)
+    is_excluded[np.arange(len(own)), own] = False
+    return np.where(is_excluded, -np.inf, u[own, 0] @ _list_candidates(u).T)
 
 
 def _list_candidates(rows: Array) -> Array:

@@ -20,7 +20,8 @@ class MatchAccuracy(RowAveragedMetric):
         return "match_accuracy"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        similarities = compare_with_candidates(z, y)
-        own = similarities.diagonal().copy()
-        np.fill_diagonal(similarities, -np.inf)
-        acc += w @ (own > similarities.max(axis=1)), w.sum()
+        own = np.flatnonzero(w)
+        similarities = compare_with_candidates(z, y, own)
+        positives = similarities[np.arange(len(own)), own]
+        similarities[np.arange(len(own)), own] = -np.inf
+        acc += w[own] @ (positives > similarities.max(axis=1)), w.sum()
