@@ -1,16 +1,22 @@
 """Synchronous training through the driver, with one Spark job per step.
 
 The driver broadcasts the weights, each worker sums the gradients of its rows, a tree of tasks reduces the sums, and the
-driver applies the update. Executors need no connections besides Spark's own.
+driver applies the update. Executors need no connections besides Spark's own. If the workers share negatives, an earlier
+job brings their embeddings to the driver, which computes the loss.
 """
 
 from __future__ import annotations
 
 import functools
 import math
+import operator
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from typing import TypeVar
+
+import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
@@ -18,6 +24,7 @@ from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, POSITIVE, check_fields
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._resizing import train_through_driver
@@ -38,11 +45,14 @@ from sparkdl.train import (
 from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import StepGradient
+from sparkdl.train.step import negatives
 
 # Measured on local Spark 4.3: a vector that reaches the driver costs pickling, a socket and an addition; one more
 # level of the tree costs a stage and moves every vector once more, though in parallel.
 DRIVER_BYTES_PER_S = 120e6
 STAGE_S = 0.1
+
+_T = TypeVar("_T")
 
 
 @add_spare_property
@@ -120,22 +130,46 @@ class _TreeAggregateTrainer(StepRunner):
             with loop.time_phase("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
+            compared = None
+            if self._gathers_negatives:
+                parts = self._gather(functools.partial(_embed_rows, self.task, params, epoch, index), self.pace)
+                with np.errstate(all="ignore"):
+                    dz, compared = negatives.compare_rows(loop.task.metrics, np.concatenate(parts))
+                by_shard = np.split(dz, np.cumsum([len(rows) for rows in parts[:-1]]))
+                fn = functools.partial(fn, dz=stack.enter_context(self.backend.share(by_shard)))
             plus = functools.partial(_add_gradients, self.task)
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
+        gradient = _wrap_gradient(loop.task, part)
+        if compared is not None:
+            gradient.sums.set_totals(*compared[:3])
+            part = part._replace(metrics=compared)
         job_s = time.perf_counter() - started
         loop.run.record_job_usage(part.usage, job_s, kernels=part.kernels)
         with loop.time_phase("update"):
-            sums = _wrap_gradient(loop.task, part).apply(self._update_task, loop.run)
+            sums = gradient.apply(self._update_task, loop.run)
         self.overhead.record_step_time(job_s, part.work_s, loop.task.total_steps - loop.run.step)
         return StepResult(sums, part.metrics, part.profile, changed=part.rows)
 
     def evaluate(self, params: Array) -> Array:
         with self.backend.share(params) as weights:
+            if self._gathers_negatives:
+                parts = self._gather(functools.partial(_evaluate_groups, self.task, weights), self.evaluation_pace)
+                rest = np.concatenate([rows for _, rows in parts])
+                return sum((sums for sums, _ in parts), negatives.evaluate_groups(self.loop.task.metrics, rest))
             fn = functools.partial(evaluate_shard, self.task, weights)
             part = self.backend.tree_aggregate(
                 self.shards, fn, PartialResult.add_in_place, self.depth, self.evaluation_pace
             )
             return part.finalize_sums().metrics
+
+    @property
+    def _gathers_negatives(self) -> bool:
+        return shares_negatives(self.loop.task.model.loss) and len(self.shards.handles) > 1
+
+    def _gather(self, fn: Callable[[ShardHandle], _T], pace: AdaptiveTimeout) -> list[_T]:
+        """Return the results of `fn` in the order of the shards."""
+        results = self.backend.tree_aggregate(self.shards, lambda h: {h.part: fn(h)}, operator.or_, 1, pace)
+        return [results[part] for part in sorted(results)]
 
 
 def choose_tree_depth(num_partitions: int, nbytes: int, max_driver_bytes: int | None) -> int:
@@ -159,11 +193,32 @@ def choose_tree_depth(num_partitions: int, nbytes: int, max_driver_bytes: int | 
 
 
 def _compute_gradient(
-    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, shard: ShardHandle
+    task: BroadcastRef[FitSpec],
+    params: BroadcastRef[Array],
+    epoch: int,
+    step: int,
+    shard: ShardHandle,
+    dz: BroadcastRef[list[Array]] | None = None,
 ) -> PartialResult:
-    worker = wrap_if_virtual_workers_enabled(get_cached_shard_worker(task.value, shard))
+    own = get_cached_shard_worker(task.value, shard)
+    own.negatives = negatives.NegativeExchange(dz=None if dz is None else dz.value[shard.part])
+    worker = wrap_if_virtual_workers_enabled(own)
     compute = worker.compute_transient_sums if isinstance(worker, ShardWorker) else worker.compute_gradient_sums
     return PartialResult.compute_and_measure_usage(shard.part, lambda: compute(params.value, epoch, step))
+
+
+def _embed_rows(
+    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, shard: ShardHandle
+) -> Array:
+    worker = get_cached_shard_worker(task.value, shard)
+    batches = [worker.load_training_batch(index, epoch) for index in worker.rows.get_minibatch_indices(epoch, step)]
+    return negatives.embed_rows(task.value.model, params.value, batches)
+
+
+def _evaluate_groups(
+    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], shard: ShardHandle
+) -> tuple[Array, Array]:
+    return negatives.evaluate_whole_groups(task.value, get_cached_shard_worker(task.value, shard).reader, params.value)
 
 
 def _add_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
+
+import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import broadcast
+from sparkdl.comm.collectives import allgatherv
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.train import StepStats, TrainState
 from sparkdl.train.state import StateSnapshot
+from sparkdl.train.step.negatives import NegativeExchange, evaluate_groups, evaluate_whole_groups
 
 LOSS_SUMS = slice(3)  # the loss, sample weight and row count, with which the sums of a `MetricSet` begin
 
@@ -28,8 +34,19 @@ class LockstepSteps(WorkerSteps):
     def __init__(self, context: WorkerContext, is_replicated: bool = False) -> None:
         super().__init__(context)
         self._is_replicated = is_replicated and context.comm.size > 1
+        allgather = partial(allgatherv, context.comm)
+        context.worker.negatives = NegativeExchange(context.comm.rank, allgather, self.allreduce)
         if self._is_replicated:
             broadcast(context.comm, context.run.epoch_metrics[self._global_sums])
+
+    def evaluate(self, params: Array) -> Array:
+        task = self.context.task
+        if not shares_negatives(task.model.loss):
+            return super().evaluate(params)
+        worker = self.context.worker
+        sums, rest = evaluate_whole_groups(task, worker.reader, self.parameters())
+        self.allreduce(sums)
+        return np.add(sums, evaluate_groups(task.metrics, worker.negatives.gather(rest)[0]))
 
     def reduce_metric_sums(self, sums: Array) -> Array:
         total = super().reduce_metric_sums(sums)

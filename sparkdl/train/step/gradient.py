@@ -20,6 +20,7 @@ from sparkdl.data import BatchPlan, ShardHandle, ShardReader
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.resources import available_cpus
 from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
@@ -28,6 +29,7 @@ from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import allocator
 from sparkdl.train.step.hooks import Minibatch, create_batch_hooks
 from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
+from sparkdl.train.step.negatives import NegativeExchange
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.threads import MAX_RETAINED_VALUES, MinibatchThreadPool, get_worker_core_count
 from sparkdl.train.step.vector import StepVector
@@ -145,6 +147,7 @@ class ShardWorker:
         own_rows = range(self.rows.offset + self.rows.start, self.rows.offset + self.rows.stop)
         self._hooks = list(create_batch_hooks(task, own_rows))
         self.exchange = CommunicationHooks()
+        self.negatives = NegativeExchange()
         is_divisible = share is None and task.is_divisible and not task.model.loss.compared_rows
         self.threads = MinibatchThreadPool(get_worker_core_count() if is_divisible else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
@@ -213,6 +216,16 @@ class ShardWorker:
         data_s = 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.get_minibatch_indices(epoch, step)
         batches = self._load_passes(minibatches, epoch) if working is None else iter(self._prefetched)
+        embedding_rows = None if working is None else working.rows
+        if shares_negatives(model.loss):
+            passes = [b if working is None else b._replace(x=working.remap_sample_indices(b.x)) for b in batches]
+            ctx = ctx._replace(exchange=self.exchange)
+            with np.errstate(all="ignore"), ctx.profile_span("compute"):
+                acc = self.negatives.accumulate_gradients(model, params, grad, passes, ctx, task.metrics)
+            vec.set_totals(*acc[:3])
+            return PartialResult(
+                vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows
+            )
         if not minibatches:
             grad[:] = 0
         with np.errstate(all="ignore"):  # non-finite values are detected after the reduction
@@ -234,7 +247,6 @@ class ShardWorker:
                 weight = weight + sums.weight
                 rows = rows + sums.rows
         vec.set_totals(loss, weight, rows)
-        embedding_rows = None if working is None else working.rows
         return PartialResult(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
 
     def create_profile_if_due(self) -> Profile | None:

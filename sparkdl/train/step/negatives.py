@@ -1,0 +1,125 @@
+"""Steps of a contrastive loss whose negatives are the texts of all workers.
+
+The workers gather their embeddings, and each ranks its own queries against all texts. That gives gradients for the
+other workers' texts too, so these are summed before the backward pass. Only a worker's last forward pass keeps its
+activations, and the others are repeated (gradient caching; Gao et al. 2021, arXiv:2101.06983). The network runs
+without dropout, whose masks would depend on how the rows are divided.
+
+Rows are exchanged as records of their embeddings "z" (K, D), text IDs "y" (K,) and sample weight "w".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.data import ShardReader
+from sparkdl.nn import Ctx, Model
+from sparkdl.nn.losses.contrastive import GROUP_SIZE
+from sparkdl.train.config import FitSpec
+from sparkdl.train.metrics import MetricSet
+from sparkdl.train.step.hooks import Minibatch
+
+
+class NegativeExchange(NamedTuple):
+    """How a worker reaches the texts of the others. By default, it compares only its own rows.
+
+    Attributes:
+        rank: This worker's position among those that share their texts.
+        allgather: Returns the vectors of all those workers, which may differ in length.
+        allreduce: Sums a vector over them, in place.
+        dz: The gradient (N, K, D) of this worker's embeddings, if the driver has compared the rows.
+    """
+
+    rank: int = 0
+    allgather: Callable[[Array], list[Array]] = lambda vec: [vec]
+    allreduce: Callable[[Array], None] = lambda vec: None
+    dz: Array | None = None
+
+    def gather(self, rows: Array) -> tuple[Array, slice]:
+        """Return the records of all ranks, and the position of this rank's `rows` among them."""
+        parts = self.allgather(rows.view(np.uint8))
+        start = sum(map(len, parts[: self.rank])) // rows.itemsize
+        return np.concatenate(parts).view(rows.dtype), slice(start, start + len(rows))
+
+    def accumulate_gradients(
+        self, model: Model, params: Array, grad: Array, batches: Sequence[Minibatch], ctx: Ctx, metrics: MetricSet
+    ) -> Array:
+        """Write the gradient through this worker's rows to `grad`, in place. Return the metric sums of its queries."""
+        ctx = ctx._replace(train=False)
+        batches = [batch for batch in batches if len(batch.x)]
+        sums = metrics.create_accumulator()
+        dz = self.dz
+        cache = None
+        if dz is None:
+            rows = embed_rows(model, params, batches[:-1])
+            if batches:
+                z, cache = model.forward(params, batches[-1].x, ctx)
+                rows = np.concatenate([rows, _pack_rows(z, batches[-1].y, batches[-1].w)])
+            with ctx.profile_span("loss"):
+                rows, own = self.gather(rows)
+                dz, sums = compare_rows(metrics, rows, own)
+                self.allreduce(dz.reshape(-1))
+            dz = dz[own]
+        grad[:] = 0
+        for i, batch in reversed(list(enumerate(batches))):
+            dz, last = np.split(dz, [len(dz) - len(batch.x)])
+            if cache is None:
+                cache = model.forward(params, batch.x, ctx)[1]
+            hooks = ctx.exchange if i == 0 else replace(ctx.exchange, ready=None)
+            model.backward(params, cache, last, grad, ctx._replace(dx=False, exchange=hooks))
+            cache = None
+        return sums
+
+
+def embed_rows(model: Model, params: Array, batches: Sequence[Minibatch]) -> Array:
+    """Return the records of the rows, without keeping activations."""
+    parts = [_pack_rows(model.forward(params, x, Ctx(keep=False))[0], y, w) for x, y, w, _ in batches if len(x)]
+    return np.concatenate(parts) if parts else _pack_rows(np.empty((0, *model.out_shape), params.dtype), 0, None)
+
+
+def compare_rows(metrics: MetricSet, rows: Array, own: slice = slice(None)) -> tuple[Array, Array]:
+    """Rank the queries in `own` against all texts. Return the gradient of all embeddings, and the metric sums."""
+    w = np.zeros(len(rows))
+    w[own] = rows["w"][own]
+    loss, weight, dz = metrics.loss(rows["z"], rows["y"], w)
+    sums = metrics.create_accumulator()
+    metrics.update(sums, rows["z"], rows["y"], w, known=(loss, weight))
+    sums[2] = len(w[own])
+    return np.ascontiguousarray(dz), sums
+
+
+def evaluate_whole_groups(task: FitSpec, reader: ShardReader, params: Array) -> tuple[Array, Array]:
+    """Return the metric sums of the validation groups within a shard, and the records of its other rows.
+
+    A group is a run of consecutive rows of the whole dataset, so the other rows of all shards form groups again.
+    """
+    head = -sum(task.info.valid_counts[: reader.handle.part]) % GROUP_SIZE
+    sums = task.metrics.create_accumulator()
+    rest = []
+    for span in (slice(head), slice(head, None)):
+        for x, y, w in reader.iter_validation_batches(GROUP_SIZE, span):
+            if len(x) == GROUP_SIZE:
+                task.metrics.update(sums, task.model.predict_raw(params, x), y, w)
+            else:
+                rest.append(Minibatch(x, y, w))
+    return sums, embed_rows(task.model, params, rest)
+
+
+def evaluate_groups(metrics: MetricSet, rows: Array) -> Array:
+    """Return the metric sums of records, which are compared in consecutive groups."""
+    groups = np.split(rows, range(GROUP_SIZE, len(rows), GROUP_SIZE))
+    return np.asarray(sum(compare_rows(metrics, group)[1] for group in groups))
+
+
+def _pack_rows(z: Array, y: Array | int, w: Array | None) -> Array:
+    fields = [("z", z.dtype, z.shape[1:]), ("y", np.float64, z.shape[1:2]), ("w", np.float64)]
+    rows = np.empty(len(z), np.dtype(fields, align=True))
+    rows["z"] = z
+    rows["y"] = y
+    rows["w"] = 1 if w is None else w
+    return rows
