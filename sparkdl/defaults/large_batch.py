@@ -151,7 +151,7 @@ def scale_bag_rates(small: Rule, lr: float, batch_size: int) -> dict[str, float]
 def _choose_microbatch_size(model: Model) -> int | None:
     """Choose how many rows a worker processes at once, so that memory does not grow with the batch size."""
     if model.loss.compared_rows:
-        return None  # its groups have a fixed size already
+        return None  # they would split its groups, or repeat forward passes
     cost = model.net.estimate_cost(model.in_shape)
     rows = min(MICROBATCH_VALUES // max(1, cost.moved - cost.parameters), MICROBATCH_WORK // max(1, cost.work))
     return min(max(rows, MIN_MICROBATCH), MAX_MICROBATCH)

@@ -12,10 +12,12 @@ from sparkdl._typing import Label
 from sparkdl.api.training.dataset import adapt_to_columns, apply_version
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.settings import resolve_loss
 from sparkdl.backends import LocalBackend
 from sparkdl.config import ModelConfig, TuneConfig
 from sparkdl.defaults.version_choice import apply_search_version
 from sparkdl.errors import ConfigError
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.samplers import Evolution
 from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.traits import get_traits
@@ -57,6 +59,8 @@ def resolve_search(
     )
     request = adapt_to_columns(request)
     resolved = request.settings
+    if shares_negatives(resolved.loss):  # each trial decides that again, under the version of the journal
+        resolved = replace(resolved, loss=resolve_loss(request.spec, settings.loss))
     settings = replace(
         settings,
         data=request.spec,

@@ -20,7 +20,7 @@ from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.nn import unwrap_loss
 from sparkdl.train.checkpoint.reader import read_latest_settings
-from sparkdl.train.checkpoint.warm_start import is_weights_file, read_weights
+from sparkdl.train.checkpoint.warm_start import SavedWeights, is_weights_file, read_weights
 
 
 def restore_structure(weights: Any) -> dict[str, Any]:
@@ -59,13 +59,16 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     return {name: arguments.get(name) for name in derived}
 
 
-def read_stored_spec(weights: str) -> DataSpec | None:
-    """Return the spec of the model in a folder, or None for a file of weights."""
-    if is_weights_file(weights):
-        return None
-    path = resolve_read_path(weights)
-    saved = read_weights(resolve_filesystem(path), path)
-    return parse_data_info(saved.data, saved.path).spec if saved.data else None
+def read_stored_spec(weights: object) -> DataSpec | None:
+    """Return the spec of a model in any form, or None if `weights` is no model."""
+    if isinstance(weights, TrainedModel):
+        return weights.data.spec
+    if isinstance(weights, str | os.PathLike) and not is_weights_file(os.fspath(weights)):
+        path = resolve_read_path(os.fspath(weights))
+        weights = read_weights(resolve_filesystem(path), path)
+    if isinstance(weights, SavedWeights) and weights.data:
+        return parse_data_info(weights.data, weights.path).spec
+    return None
 
 
 def read_resumed_settings(plan: CheckpointPlan | CheckpointConfig | None) -> dict[str, Any]:

@@ -1,11 +1,13 @@
-"""Fixed groups of rows for a loss that compares rows, so that its value does not depend on the number of workers.
+"""The groups of rows for a loss that compares rows, whose value must not depend on the number of workers.
 
-Each group is the share of one virtual worker in a minibatch. A strategy without virtual workers depends on the number
-of workers anyway. There each worker cuts its own share into groups, as microbatches.
+By default, text pairs have one group per update (`train/step/negatives.py`). A smaller group is the share of one
+virtual worker in a minibatch. A strategy without virtual workers depends on the number of workers anyway. There each
+worker cuts its own share into groups, as microbatches.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator
 from dataclasses import replace
@@ -14,13 +16,16 @@ from sparkdl.defaults.omissions import apply_default
 from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies import Strategy, check_compatibility
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec, History, Training
 
+log = logging.getLogger(__name__)
+
 GROUPS = Source("groups of a loss that compares rows", __name__)
-DEFAULT_GROUPS = 4  # per minibatch, and thus the most workers that the default batch size can use
+DEFAULT_GROUPS = 4  # per minibatch
 SLACK = 1.25  # a worker's share of a minibatch varies, and a few extra rows should not halve its groups
 MIN_GROUP_ROWS = 4  # with fewer, chance alone picks a third of the positives
 
@@ -30,11 +35,20 @@ def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
     if (rows := loss.compared_rows) is None:
         return training
     batch_size = apply_default(training.batch_size, rows * (training.virtual_workers or DEFAULT_GROUPS))
+    traits = get_traits(strategy)
+    if shares_negatives(loss):
+        if training.virtual_workers or traits.is_full_batch or traits.state == "partitioned":
+            name = "training.virtual_workers" if training.virtual_workers else type(strategy).__name__
+            raise ConfigError(
+                f"{type(loss).__name__} compares all rows of a minibatch, which {name} does not support. Use the "
+                '"allreduce" strategy without virtual workers.'
+            )
+        return replace(training, batch_size=batch_size)
     count = training.virtual_workers or math.ceil(batch_size / rows)
     grouped = replace(training, batch_size=batch_size, virtual_workers=count)
     check_groups(grouped, loss)
     is_rejected = any(find_conflicts(TrainingSetup(strategy, Training(virtual_workers=count))))
-    if is_rejected and training.virtual_workers is None and not get_traits(strategy).is_full_batch:
+    if is_rejected and training.virtual_workers is None and not traits.is_full_batch:
         grouped = replace(grouped, virtual_workers=None, microbatch_size=math.ceil(SLACK * rows))
     try:
         check_compatibility(strategy, grouped)
@@ -45,7 +59,7 @@ def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
 
 def check_groups(training: Training, loss: Loss) -> None:
     """Raise ConfigError unless each forward pass gets one of the groups that the loss asks for."""
-    if (rows := loss.compared_rows) is None:
+    if (rows := loss.compared_rows) is None or shares_negatives(loss):
         return
     if training.virtual_workers is None and training.microbatch_size == math.ceil(SLACK * rows):
         return
@@ -58,8 +72,21 @@ def check_groups(training: Training, loss: Loss) -> None:
         )
     if training.microbatch_size is not None:
         raise ConfigError(
-            f"{rule}, which training.microbatch_size = {training.microbatch_size} would split. Remove it, and lower "
-            "loss.group_size to save memory."
+            f"{rule}, which training.microbatch_size = {training.microbatch_size} would split. Remove one of the two."
+        )
+
+
+def warn_of_few_negatives(task: FitSpec, strategy: Strategy, workers: int) -> None:
+    """Warn if each worker compares only its own rows, and has few."""
+    size = task.model.loss.compared_rows
+    is_local = not task.training.virtual_workers and not get_traits(strategy).balances_tokens
+    if size and is_local and workers > 1 and task.training.batch_size < workers * size / 2:
+        log.warning(
+            "each of the %d workers compares only %.3g rows, which leaves each query few negatives. Set "
+            'training.batch_size = %d, or use the "allreduce" strategy',
+            workers,
+            task.training.batch_size / workers,
+            workers * size,
         )
 
 
@@ -68,11 +95,10 @@ def list_group_warnings(task: FitSpec, history: History) -> Iterator[str]:
     if (size := task.model.loss.compared_rows) is None or not history:
         return
     groups = task.training.virtual_workers or sum(count > 0 for count in task.info.train_counts)
-    if task.training.virtual_workers is None and task.training.batch_size < groups * size / 2:
-        yield (
-            f"each of the {groups} workers compares only {task.training.batch_size / groups:.3g} rows instead of "
-            f"{size}, which leaves each query few negatives. Set training.batch_size = {groups * size}"
-        )
+    key_to_raise = "loss.group_size"
+    if shares_negatives(task.model.loss):
+        groups = 1
+        key_to_raise = "training.batch_size"
     splits = (
         ("training", "loss", task.info.train_rows, "the model learned"),
         ("validation", "val_loss", task.info.valid_rows, "the validation metrics say"),
@@ -88,6 +114,5 @@ def list_group_warnings(task: FitSpec, history: History) -> Iterator[str]:
         elif is_zero:
             yield (
                 f"the {split} loss is 0, so {subject} nothing. A query needs negatives: other rows in its group with "
-                f"another query and another positive, or a hard negative. Add such rows, or raise loss.group_size from "
-                f"{size}"
+                f"another query and another positive, or a hard negative. Add such rows, or raise {key_to_raise}"
             )

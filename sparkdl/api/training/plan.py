@@ -16,6 +16,7 @@ from sparkdl.api.torch.splitting import (
     list_idle_parameters,
     verify_and_adapt,
 )
+from sparkdl.api.training._loss_groups import warn_of_few_negatives
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, find_constraints
@@ -224,6 +225,7 @@ def plan_for_data(
         cluster, fit_spec, actual, workers, constraints.batch_setting if info.train_rows > MANY_ROWS else None
     )
     _warn_of_empty_virtual_workers(fit_spec.training)
+    warn_of_few_negatives(fit_spec, strategy, len(placement.rank_by_partition))
     departures = [*departures, *_object_to_augmentation(fit_spec, info), *_explain_batches(synchronous, fit_spec)]
     scaled = settings._scale_learning_rate(fit_spec, len(placement.rank_by_partition))
     adapted = get_traits(strategy).adapt_task(scaled)

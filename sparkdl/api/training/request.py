@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.stored import read_resumed_settings
+from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.autoconfig.targets import choose_position_network, resolve_mask_target
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -28,9 +28,12 @@ from sparkdl.config import convert_argument_to_config
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import get_revision
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import ignore_module
+from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
+from sparkdl.nn import InBatchContrastive
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
@@ -131,8 +134,13 @@ def resolve_arguments(
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
+        # A custom network may need its dropout, and `scale_lr` would follow the workers instead of the groups.
+        is_free = preset is not None and not settings.scale_lr and can_share_negatives(loss, settings.training, chosen)
+        if is_free and _prefers_shared_negatives(data_spec, plan, weights):
+            loss = replace(cast(InBatchContrastive, loss), group_size=None)
+            settings = replace(settings, loss=loss)
         settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
-        decisions.append(Decision(GROUPS, {"training": settings.training}))
+        decisions.append(Decision(GROUPS, {"training": settings.training, "loss": settings.loss}))
     check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
     return FitRequest(
         data=data,
@@ -150,6 +158,15 @@ def resolve_arguments(
         module=module,
         decisions=decisions,
     )
+
+
+def _prefers_shared_negatives(spec: DataSpec, plan: CheckpointPlan | None, weights: object) -> bool:
+    """Ask the checkpoint, or else the version of the defaults: that of the stored model, if there is one."""
+    if not select_pretrained(spec.columns):  # a custom task has built the network
+        return False
+    if resumed := read_resumed_settings(plan):
+        return resumed.get("loss.group_size") is None
+    return NEGATIVES.select_requested(read_stored_spec(weights) or spec).are_shared
 
 
 def _identify_network(settings: FitSettings, weights: Any) -> FitSettings:

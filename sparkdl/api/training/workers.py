@@ -14,6 +14,7 @@ from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
 from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies import AllReduce, Strategy, build_shard_placement_function
 from sparkdl.strategies.allreduce.strategy import MIN_BATCH_NORM_ROWS
 from sparkdl.strategies.auto import format_workers
@@ -127,6 +128,8 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
         reason = f"{cause} uses every task slot that it can"
     else:
         workers, reason = _choose_paying_count(cluster, task, workload)
+    if workers > 1 and cluster.is_automatic and cluster.exchange == "threads" and shares_negatives(task.model.loss):
+        return WorkerChoice(AllReduce(), workers, reason)  # tree aggregation would repeat the forward pass
     return WorkerChoice(cluster.strategy, workers, reason)
 
 

@@ -22,6 +22,7 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, EmbeddingBag, Model
 from sparkdl.nn.containers.sequential import Container, iter_layers
 from sparkdl.nn.layers.encoders import build_cost_estimator
+from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.simulate.cluster import ETHERNET, OPERATIONS_PER_S
 from sparkdl.strategies import Strategy
@@ -157,6 +158,8 @@ def measure_workload(
         inference_s += passes * info.train_rows * _estimate_forward_s(task.teacher.model, info)
     matrices = [stack for stack in list_muon_matrices(task) if stack.segment.name not in frozen]
     matrix_values = sum(math.prod(stack.shape) for stack in matrices)
+    # The allgather of the embeddings costs half as much as the allreduce of their gradient.
+    shared = 1.5 * batch_size * training.accumulate * math.prod(model.out_shape) * shares_negatives(model.loss)
     lengths = info.lengths if can_balance(task, strategy) else None
     return Workload(
         steps=task.total_steps,
@@ -165,7 +168,7 @@ def measure_workload(
         row_s=3 * forward_s + COLUMN_S * (columns + lookups),
         interpreter_s=STEP_S + LAYER_S * (len(layers) + columns),
         update_s=UPDATE_S * updated,
-        gradient_bytes=updated * np.dtype(training.dtype).itemsize,
+        gradient_bytes=(updated + shared) * np.dtype(training.dtype).itemsize,
         inference_s=inference_s,
         batch_norms=min(statistics, sum(isinstance(layer, BatchNorm) for layer, _ in layers)) + imported_batch_norms,
         shard_bytes=shard_bytes,

@@ -1,0 +1,28 @@
+"""Which fits of text pairs rank each query against all texts of an update."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sparkdl.defaults.omissions import is_omitted
+from sparkdl.defaults.versions import VersionTable
+from sparkdl.nn import InBatchContrastive, Loss
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.traits import is_built_in
+from sparkdl.train import Training
+
+
+class NegativeRules(NamedTuple):
+    """Whether a loss without a group size compares all rows of an update."""
+
+    are_shared: bool = False
+
+
+NEGATIVES = VersionTable(NegativeRules(), {10: {"are_shared": True}})
+
+
+def can_share_negatives(loss: Loss, training: Training, strategy: Strategy) -> bool:
+    """Return whether neither the loss nor an option asks for fixed groups."""
+    needs_shares = training.virtual_workers or getattr(strategy, "redundant", False)
+    is_open = type(loss) is InBatchContrastive and is_omitted(loss.group_size)
+    return is_open and is_built_in(strategy) and not needs_shares
