@@ -116,7 +116,7 @@ def test_the_planner_gives_a_costly_encoder_all_slots(version, workers):
 
 @pytest.mark.parametrize("loss", [{}, {"group_size": 32}])
 def test_a_dumped_configuration_keeps_the_omission_of_the_group_size(loss):
-    data = {"features": ["query", "answer"], "task": "text_pairs", "columns": {"query": COLUMN}}
+    data = {"train": "pairs", "features": ["query", "answer"], "task": "text_pairs", "columns": {"query": COLUMN}}
     given = config.from_dict({"data": data, "loss": {"name": "in_batch_contrastive", "scale": 10, **loss}})
     assert config.from_dict(config.to_dict(given)).loss == nn.InBatchContrastive(10, **loss)
 
