@@ -35,12 +35,13 @@ MAX_ERROR_RATIO, MAX_CPU_RATIO, MIN_BOUND = 1.03, 1.15, 50
 
 
 class Case(NamedTuple):
-    """A model and its data. `read` returns the features, then the label, then the column `_test`."""
+    """A model and its data. `read` returns the features, then the label if there is one, then the column `_test`."""
 
     net: Any
     read: Callable[[], pd.DataFrame]
     rows: int = 6000
     valid_rows: int = 2500
+    spec: dict[str, Any] | None = None  # of a task without a label
 
 
 def read_file(name: str) -> pd.DataFrame:
@@ -63,6 +64,12 @@ def pair_queries(rows: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame({"a": rows.text.to_numpy(), "b": second, "label": label})
 
 
+def match_queries(rows: pd.DataFrame) -> pd.DataFrame:
+    """Pair each query with another of its intent, in random order."""
+    same = rows.groupby("label").text.transform(lambda texts: np.roll(texts.to_numpy(), 1))
+    return pd.DataFrame({"query": rows.text, "match": same}).sample(frac=1, random_state=0)
+
+
 def list_slots(words: list[str], tags: list[str]) -> str:
     """Write a command's entities as text, such as "artist: steve albini, item: album"."""
     slots: list[str] = []
@@ -82,11 +89,13 @@ def read_slots() -> pd.DataFrame:
     return pd.DataFrame({"chat": chats, "answer": map(list_slots, rows.words, rows.tags), "_test": rows["_test"]})
 
 
+SEARCH = {"task": "text_pairs", "columns": {"query": {"kind": "text", "encoder": MINILM, "tune": "full"}}}
 CASES = {
     "reviews": Case(MINILM, partial(read_file, "language/reviews")),
     "commands": Case(MINILM, partial(read_file, "language/commands")),
     "banking": Case(MINILM, read_banking, 10_003),
     "pairs": Case(MINILM, partial(read_banking, pair_queries)),
+    "search": Case("tabular", partial(read_banking, match_queries), 3000, spec=SEARCH),
     "cifar": Case({"name": "facebook/dinov2-small", "size": 56}, partial(read_file, "deep/cifar"), valid_rows=2000),
     "slots": Case("HuggingFaceTB/SmolLM2-135M-Instruct", read_slots, 4330, 400),
 }
@@ -112,20 +121,22 @@ def run(case: Case, version: int, training: dict[str, Any]) -> dict[str, float]:
     """Fit one model, and return its scores and its cost."""
     rows = case.read()
     is_test = rows.pop("_test")
-    *features, label = rows.columns
+    features = list(rows.columns if case.spec else rows.columns[:-1])
+    spec = {"features": features, "defaults_version": version} | (case.spec or {"label": rows.columns[-1]})
     train = rows[~is_test].sample(case.rows, random_state=0)
     others = rows[~is_test].drop(train.index)
     parts = {"valid": others.sample(min(case.valid_rows, len(others)), random_state=1), "test": rows[is_test]}
     options = {"training": {"dashboard": False, **training}, "callbacks": sparkdl.Progress(quiet=True), "workers": 1}
     started = time.process_time()
-    model = sparkdl.fit(train, case.net, {"defaults_version": version}, features=features, label=label, **options)
+    model = sparkdl.fit(train, case.net, spec, **options)
     record = {"seconds": time.process_time() - started, "batch_size": model.settings["training.batch_size"].value}
     record["bound"] = bound_speedup(train[features], int(record["batch_size"]))
     for name, part in parts.items():
         if len(part):
             metrics = model.evaluate(part)
+            accuracy = metrics.get("accuracy", metrics.get("match_accuracy"))
             # A language model's error is its loss.
-            error = 1 - metrics["accuracy"] if "accuracy" in metrics else metrics["loss"]
+            error = metrics["loss"] if accuracy is None else 1 - accuracy
             record |= {f"{name}_loss": metrics["loss"], f"{name}_error": error}
     return record
 

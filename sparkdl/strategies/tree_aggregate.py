@@ -212,7 +212,9 @@ def _embed_rows(
 ) -> Array:
     worker = get_cached_shard_worker(task.value, shard)
     batches = [worker.load_training_batch(index, epoch) for index in worker.rows.get_minibatch_indices(epoch, step)]
-    return negatives.embed_rows(task.value.model, params.value, batches)
+    return negatives.embed_rows(
+        task.value.model, params.value, batches, worker.create_forward_context(epoch, step, None)
+    )
 
 
 def _evaluate_groups(

@@ -134,7 +134,7 @@ def resolve_arguments(
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
-        # A custom network may need its dropout, and `scale_lr` would follow the workers instead of the groups.
+        # A custom network may have batch statistics, and `scale_lr` would follow the workers instead of the groups.
         is_free = preset is not None and not settings.scale_lr and can_share_negatives(loss, settings.training, chosen)
         if is_free and _prefers_shared_negatives(data_spec, plan, weights):
             loss = replace(cast(InBatchContrastive, loss), group_size=None)

@@ -6,11 +6,12 @@ matrix directly. Attention runs once per group of equally long sequences, so it 
 
 from __future__ import annotations
 
+import zlib
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, cast
 
 import numpy as np
 
@@ -25,9 +26,10 @@ from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.activation import GELU, ReLU
 from sparkdl.nn.layers.attention import estimate_attention_cost, split_heads
 from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
 from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.ops.attention import add_bias_grad, attention, attention_grad, biased_attention
+from sparkdl.ops.dropout import apply_dropout
 from sparkdl.ops.embedding import embed_grad
 from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import add_matmul, matmul
@@ -52,7 +54,7 @@ MIN_NORM = 1e-12
 
 class _SequenceChunk(NamedTuple):
     rows: Array  # positions in the batch, by increasing length
-    seed: int  # of the dropout masks, so that a recomputation draws the same ones
+    seeds: list[int]  # of the dropout masks, so that a recomputation draws the same ones: one, or one per sequence
     tape: list[Any] | None  # None if the activations were not kept
 
 
@@ -213,13 +215,13 @@ class PackedTransformer(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, list[_SequenceChunk]]]:
         y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
-        for rows in _chunk_sequences_by_length(lengths):
+        groups = _chunk_sequences_by_length(lengths)
+        for rows, seeds in zip(groups, self._draw_seeds(x, groups, ctx), strict=True):
             budget -= int(self.count_activations(lengths[rows]).sum())
-            seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
             keeps = ctx.keep and (budget >= 0 or not chunks)
-            run = self._start_pass(x[rows], _create_chunk_context(ctx, seed, keep_cache=keeps))
+            run = self._start_chunk(x[rows], ctx, seeds, keep_cache=keeps)
             y[run.locate_outputs(rows)] = run.forward(p, self._embed_tokens(p, x[rows]))
-            chunks.append(_SequenceChunk(rows, seed, run.tape or None))
+            chunks.append(_SequenceChunk(rows, seeds, run.tape or None))
         return y, (x, chunks)
 
     def backward(self, p: Params, cache: tuple[Array, list[_SequenceChunk]], dy: Array, g: Grads, ctx: Ctx) -> Array:
@@ -227,8 +229,8 @@ class PackedTransformer(Layer):
         dy = dy.astype(p["norm"]["gamma"].dtype, copy=False)
         dx = np.zeros(x.shape, dy.dtype) if ctx.dx else dy
         lowest = self._find_lowest_trained_block(g, ctx.dx and x.ndim > 2)  # token IDs have no gradient
-        for rows, seed, tape in chunks:
-            run = self._start_pass(x[rows], _create_chunk_context(ctx, seed, keep_cache=True))
+        for rows, seeds, tape in chunks:
+            run = self._start_chunk(x[rows], ctx, seeds, keep_cache=True)
             if tape is None:
                 run.forward(p, self._embed_tokens(p, x[rows]))
             else:
@@ -238,20 +240,28 @@ class PackedTransformer(Layer):
                 dx[rows] = drows
         return dx
 
+    def _draw_seeds(self, x: Array, chunks: list[Array], ctx: Ctx) -> list[list[int]]:
+        """Return the seeds of each chunk's dropout masks."""
+        if not ctx.train or not self.dropout or ctx.rng is None:
+            return [[] for _ in chunks]
+        if not ctx.masks_by_sample:
+            return [[int(ctx.rng.integers(2**63))] for _ in chunks]
+        seed = int(ctx.rng.integers(2**63))
+        return [[seed ^ zlib.crc32(sample[sample != 0]) for sample in x[rows]] for rows in chunks]
+
+    def _start_chunk(self, x: Array, ctx: Ctx, seeds: list[int], keep_cache: bool) -> TransformerPass:
+        """Start a pass with its own dropout. It cannot communicate, since workers differ in their number of chunks."""
+        streams = [Ctx(ctx.train, np.random.default_rng(seed), keep=keep_cache) for seed in seeds]
+        run = self._start_pass(x, streams[0] if streams else Ctx(ctx.train, keep=keep_cache))
+        run.streams = streams
+        return run
+
     def _find_lowest_trained_block(self, g: Grads, needs_dx: bool) -> int | None:
         """Return the block at which the backward pass may stop, or None if it must reach the embeddings."""
         below = [name for name in g if not name.startswith(("block_", "head", *["norm"] * self.pre_norm))]
         if needs_dx or needs_gradient(g, *below):
             return None
         return next((i for i in range(self.depth) if needs_gradient(g, f"block_{i}")), self.depth)
-
-
-def _create_chunk_context(ctx: Ctx, seed: int, keep_cache: bool) -> Ctx:
-    """Create the forward and backward pass options for one chunk of a batch, with its own dropout seed.
-
-    Communication between workers is disabled, because workers differ in their number of chunks.
-    """
-    return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep_cache)
 
 
 def _chunk_sequences_by_length(lengths: Array) -> list[Array]:
@@ -284,6 +294,7 @@ class TransformerPass:
         self.groups = sorted(Counter(lengths.tolist()).items())  # each length, and its number of sequences
         self.norm = net.norm_layer
         self.dropout = Dropout(net.dropout)
+        self.streams = list[Ctx]()  # if there are several, each draws the dropout masks of one sequence
         self.activation = _FUSED_ACTIVATIONS[net.activation]
         self.tape = list[Any]()
         self.bias: Array | None = None  # of the attention scores (heads, T, T), for the longest sequence
@@ -299,7 +310,7 @@ class TransformerPass:
         """Run the transformer blocks on the token embeddings `h` (tokens, width). Return one vector per sequence."""
         if self.net.relative_bias:
             self.bias = np.asarray(p["relative_bias"]).T[:, _bucket_distances(self.lengths[-1])]
-        h = self._apply_layer(self.dropout, {}, self._normalize(p["norm"], h, is_before=False))
+        h = self._apply_dropout(self._normalize(p["norm"], h, is_before=False))
         for i in range(self.net.depth):
             block = p[f"block_{i}"]
             kept = self._list_kept_tokens(i)
@@ -354,9 +365,20 @@ class TransformerPass:
         return self._backprop_layer(self.norm, p[name], dy, g[name]) if is_before == self.net.pre_norm else dy
 
     def _add_residual(self, norm: Params, y: Array, h: Array) -> Array:
-        y = self._apply_layer(self.dropout, {}, y)
+        y = self._apply_dropout(y)
         y += h
         return self._normalize(norm, y, is_before=False)
+
+    def _apply_dropout(self, h: Array) -> Array:
+        if len(self.streams) <= 1:
+            return self._apply_layer(self.dropout, {}, h)
+        # The last block may keep only one token of each sequence.
+        counts = self.lengths if len(h) > len(self.lengths) else np.ones_like(self.lengths)
+        sequences = zip(counts.tolist(), self.streams, strict=True)
+        masks = [draw_dropout_mask(self.dropout.rate, (count, h.shape[1]), ctx) for count, ctx in sequences]
+        kept = np.concatenate(cast(list[Array], masks))
+        self._save_for_backward(kept)
+        return apply_dropout(h, kept, self.dropout.rate)
 
     def _save_for_backward(self, cache: Any) -> None:
         if self.ctx.keep:

@@ -37,8 +37,8 @@ class InBatchContrastive(Loss):
     Args:
         scale: Factor on the cosine similarities, the inverse of the temperature.
         group_size: Approximate number of rows that are compared with each other. `fit` divides each minibatch into
-            groups that do not depend on the number of workers. With None, the rows of an update form one group, and
-            the network trains in evaluation mode, without dropout. If omitted, the task "text_pairs" chooses None.
+            groups that do not depend on the number of workers. With None, the rows of an update form one group. If
+            omitted, the task "text_pairs" chooses None.
     """
 
     scale: float = 20.0

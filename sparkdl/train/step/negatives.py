@@ -2,8 +2,8 @@
 
 The workers gather their embeddings, and each ranks its own queries against all texts. That gives gradients for the
 other workers' texts too, so these are summed before the backward pass. Only a worker's last forward pass keeps its
-activations, and the others are repeated (gradient caching; Gao et al. 2021, arXiv:2101.06983). The network runs
-without dropout, whose masks would depend on how the rows are divided.
+activations, and the others are repeated (gradient caching; Gao et al. 2021, arXiv:2101.06983). A text's dropout
+masks depend only on the step, the column and the text, so they are the same in any pass and on any worker.
 
 Rows are exchanged as records of their embeddings "z" (K, D), text IDs "y" (K,) and sample weight "w".
 """
@@ -18,6 +18,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import ShardReader
+from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.losses.contrastive import GROUP_SIZE
 from sparkdl.train.config import FitSpec
@@ -50,15 +51,14 @@ class NegativeExchange(NamedTuple):
         self, model: Model, params: Array, grad: Array, batches: Sequence[Minibatch], ctx: Ctx, metrics: MetricSet
     ) -> Array:
         """Write the gradient through this worker's rows to `grad`, in place. Return the metric sums of its queries."""
-        ctx = ctx._replace(train=False)
         batches = [batch for batch in batches if len(batch.x)]
         sums = metrics.create_accumulator()
         dz = self.dz
         cache = None
         if dz is None:
-            rows = embed_rows(model, params, batches[:-1])
+            rows = embed_rows(model, params, batches[:-1], ctx)
             if batches:
-                z, cache = model.forward(params, batches[-1].x, ctx)
+                z, cache = model.forward(params, batches[-1].x, _seed_pass(ctx))
                 rows = np.concatenate([rows, _pack_rows(z, batches[-1].y, batches[-1].w)])
             with ctx.profile_span("loss"):
                 rows, own = self.gather(rows)
@@ -69,16 +69,17 @@ class NegativeExchange(NamedTuple):
         for i, batch in reversed(list(enumerate(batches))):
             dz, last = np.split(dz, [len(dz) - len(batch.x)])
             if cache is None:
-                cache = model.forward(params, batch.x, ctx)[1]
+                cache = model.forward(params, batch.x, _seed_pass(ctx))[1]
             hooks = ctx.exchange if i == 0 else replace(ctx.exchange, ready=None)
             model.backward(params, cache, last, grad, ctx._replace(dx=False, exchange=hooks))
             cache = None
         return sums
 
 
-def embed_rows(model: Model, params: Array, batches: Sequence[Minibatch]) -> Array:
+def embed_rows(model: Model, params: Array, batches: Sequence[Minibatch], ctx: Ctx) -> Array:
     """Return the records of the rows, without keeping activations."""
-    parts = [_pack_rows(model.forward(params, x, Ctx(keep=False))[0], y, w) for x, y, w, _ in batches if len(x)]
+    ctx = ctx._replace(keep=False)
+    parts = [_pack_rows(model.forward(params, x, _seed_pass(ctx))[0], y, w) for x, y, w, _ in batches if len(x)]
     return np.concatenate(parts) if parts else _pack_rows(np.empty((0, *model.out_shape), params.dtype), 0, None)
 
 
@@ -107,13 +108,18 @@ def evaluate_whole_groups(task: FitSpec, reader: ShardReader, params: Array) -> 
                 task.metrics.update(sums, task.model.predict_raw(params, x), y, w)
             else:
                 rest.append(Minibatch(x, y, w))
-    return sums, embed_rows(task.model, params, rest)
+    return sums, embed_rows(task.model, params, rest, Ctx())
 
 
 def evaluate_groups(metrics: MetricSet, rows: Array) -> Array:
     """Return the metric sums of records, which are compared in consecutive groups."""
     groups = np.split(rows, range(GROUP_SIZE, len(rows), GROUP_SIZE))
     return np.asarray(sum(compare_rows(metrics, group)[1] for group in groups))
+
+
+def _seed_pass(ctx: Ctx) -> Ctx:
+    """Return the context of one forward pass, with the same generator for all passes and workers of the step."""
+    return ctx._replace(rng=create_generator(*ctx.step_key), masks_by_sample=True) if ctx.step_key else ctx
 
 
 def _pack_rows(z: Array, y: Array | int, w: Array | None) -> Array:

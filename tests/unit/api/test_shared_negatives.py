@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import json
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -53,7 +55,11 @@ def train_alone():
     return train(valid=make_pairs(150))
 
 
-def test_a_step_follows_the_gradient_of_the_loss_of_the_whole_minibatch():
+def test_a_step_follows_the_gradient_of_the_loss_of_the_whole_minibatch(tmp_path):
+    folder = shutil.copytree(GOLDEN / "bert", tmp_path / "bert")
+    settings = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(settings | {"hidden_dropout_prob": 0.0}))
+    spec = {"columns": {"query": COLUMN | {"encoder": str(folder)}}}
     rows = make_pairs(48)
     texts = list(zip(*(rows[name].to_pylist() for name in ("query", "answer", "wrong")), strict=True))
 
@@ -68,7 +74,7 @@ def test_a_step_follows_the_gradient_of_the_loss_of_the_whole_minibatch():
             losses.append(np.logaddexp.reduce(logits) - logits[0])
         return np.average(losses, weights=rows["weight"])
 
-    before, after = (train(48, workers=3, optimizer={"name": "sgd", "lr": lr}) for lr in (1e-6, 2e-6))
+    before, after = (train(48, spec, workers=3, optimizer={"name": "sgd", "lr": lr}) for lr in (1e-6, 2e-6))
     assert before.history["loss"][0] == pytest.approx(compute_loss(before), rel=1e-4)
     descent = np.sum((after.params - before.params) ** 2) / 1e-6  # the rate times the gradient's squared norm
     assert compute_loss(before) - compute_loss(after) == pytest.approx(descent, rel=1e-2)
@@ -90,6 +96,20 @@ def test_workers_and_microbatches_do_not_change_the_fit(strategy, workers, train
     model = train(valid=make_pairs(150), strategy=strategy, workers=workers, training=training)
     assert len(model.data.train_counts) == workers
     assert_same_fit(model, train_alone())
+
+
+def test_identical_texts_of_a_pair_get_different_dropout_masks():
+    """Such pairs (SimCSE) learn only from that difference."""
+    seen = []
+
+    class RecordingLoss(nn.InBatchContrastive):
+        def __call__(self, z, y, w):
+            seen.append(z.copy())
+            return super().__call__(z, y, w)
+
+    rows = make_pairs(48)
+    train(rows.set_column(1, "answer", rows["query"]), loss=RecordingLoss(group_size=None))
+    assert any(len(z) == 48 and np.abs(z[:, 0] - z[:, 1]).max(axis=1).min() > 1e-3 for z in seen)
 
 
 @pytest.mark.long
