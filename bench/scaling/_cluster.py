@@ -22,7 +22,7 @@ from sparkdl.api.training.plan import FitPlan, plan_for_data
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import describe_cluster
-from sparkdl.api.training.workload import Workload, estimate_start_s, measure_workload
+from sparkdl.api.training.workload import Workload, estimate_start_s, find_frozen_parameters, measure_workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
 from sparkdl.data import ShardReader
@@ -102,9 +102,10 @@ def describe_link(bit_s: float) -> LinkCost:
 
 def _simulate_row_exchange(task: FitSpec, cluster: Cluster, gradient_bytes: float) -> tuple[float, float]:
     """Return the bytes of a step's gradient that are allreduced, and the seconds of its other embedding traffic."""
-    if task.sparse_embeddings is None:
+    frozen = find_frozen_parameters(task, ())
+    tables = [table for table in getattr(task.sparse_embeddings, "tables", ()) if frozen.isdisjoint(table.names)]
+    if not tables:
         return gradient_bytes, 0.0
-    tables = task.sparse_embeddings.tables
     workers = cluster.workers
 
     def count_rows(ranks: int) -> float:
