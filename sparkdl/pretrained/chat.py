@@ -18,6 +18,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, MissingDependencyError
 from sparkdl.pretrained._extra import import_optional_module
+from sparkdl.pretrained.tokenizer import CACHED_TOKENIZERS, SharedDefinition
 
 MARK = "\ue000answer\ue000"  # of private-use characters, which no chat contains
 MIN_JINJA = (3, 1, 6)
@@ -25,7 +26,7 @@ Message = Mapping[str, str]  # with the keys "role" and "content"
 
 
 @dataclass(frozen=True)
-class ChatFormat:
+class ChatFormat(SharedDefinition):
     """A tokenizer with its chat template.
 
     Args:
@@ -101,7 +102,7 @@ class ChatFormat:
             raise DataError(f"The model's chat template fails on a chat ({type(e).__name__}: {e}).") from e
 
 
-@functools.lru_cache(4)
+@functools.lru_cache(CACHED_TOKENIZERS)
 def load_tokenizer(definition: str) -> Any:
     """Return the tokenizer of a tokenizer.json, without truncation and padding."""
     tokenizer = import_optional_module("tokenizers").Tokenizer.from_str(definition)

@@ -14,6 +14,7 @@ from sparkdl.errors import DataError, InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.pretrained._extra import import_optional_module
 
+CACHED_TOKENIZERS = 16  # a process that alternates between more parses one for every call
 MAX_CHARS_PER_TOKEN = 100  # longer text is cut before it is tokenized, which bounds the time per row
 
 
@@ -53,8 +54,23 @@ class TokenizedWords(NamedTuple):
     offsets: Array
 
 
+class SharedDefinition:
+    """Base class whose instances hold equal texts of a tokenizer.json as one object.
+
+    The text is the key of the parsed tokenizer. Looking up another copy would compare megabytes for every row.
+    """
+
+    definition: str
+
+    def __post_init__(self) -> None:
+        vars(self)["definition"] = _find_first_copy(self.definition)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, definition=_find_first_copy(state["definition"]))
+
+
 @dataclass(frozen=True)
-class Tokenizer:
+class Tokenizer(SharedDefinition):
     """A pretrained model's tokenizer. Calling it on N texts gives zero-padded IDs (N, max_length).
 
     Args:
@@ -77,6 +93,7 @@ class Tokenizer:
     version: int = 1
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_choice("Tokenizer", "truncation_side", self.truncation_side, ("right", "left"))
 
     def __call__(self, texts: Iterable[str | None]) -> Array:
@@ -169,7 +186,12 @@ def _parse_definition(definition: str) -> Any:
         raise InvalidValueError(f"tokenizer.json cannot be read: {e}") from e
 
 
-@functools.lru_cache(maxsize=4)
+@functools.lru_cache(CACHED_TOKENIZERS)
+def _find_first_copy(definition: str) -> str:
+    return definition
+
+
+@functools.lru_cache(CACHED_TOKENIZERS)
 def _build_tokenizer(definition: str, max_length: int, truncation_side: str, split_special_tokens: bool) -> Any:
     tokenizer = _parse_definition(definition)
     tokenizer.no_padding()

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import pickle
 import shutil
 import threading
 from dataclasses import replace
@@ -17,6 +18,7 @@ from sparkdl.data.tabular.column_types import Text
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.pretrained._extra import import_optional_module
+from sparkdl.pretrained.chat import ChatFormat
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from tests.support.pretrained import GOLDEN, TEXTS, make_images
 
@@ -196,6 +198,15 @@ def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(caplog):
     assert not y[:2].any()
     np.testing.assert_allclose(y[3:], y[[2, 2]], atol=1e-6)
     assert "2 of 5 texts were truncated to 4 tokens" in caplog.text
+
+
+def test_copies_of_a_tokenizer_share_their_definition(folder):
+    """The parsed tokenizer is looked up by that text, and another copy would be compared for every row."""
+    first, second = (pretrained.load(folder).processor for _ in range(2))
+    assert second.definition is first.definition
+    assert pickle.loads(pickle.dumps(first)).definition is first.definition
+    chats = ChatFormat(first.definition.encode().decode(), "", {}, ())
+    assert pickle.loads(pickle.dumps(chats)).definition is chats.definition is first.definition
 
 
 def test_a_plain_vocabulary_replaces_the_tokenizer_file(folder):
