@@ -160,7 +160,7 @@ class Decoder(ABC):
         raise NotImplementedError
 
     def limit_rows(self, count: int) -> int:
-        """Return how many of the rows of `for_rows` may be scored at once, at most `count`.
+        """Return how many of the first rows of `for_rows` may be scored at once, at most `count`.
 
         :meta private:
         """

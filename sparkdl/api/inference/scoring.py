@@ -361,25 +361,30 @@ class Scorer:
         unseen = Counter[str]()
         missing = Counter[str]()
         rows = 0
-        most = self.max_rows_per_chunk
         for given in batches:
             spec = self.data.scoring_spec
             batch = match_batch(given, spec.required_columns)
             packing = self.data.match_training_column_types(resolve_column_storage(spec, batch.schema))
             check_ml_attributes(batch, self.data, spec.required_columns)
-            step = self._decoder.for_rows(batch).limit_rows(most)
-            for start in range(0, max(batch.num_rows, 1), step):
-                part = batch.slice(start, step)
+            for part, ends_batch in self._divide_batch(batch):
                 packed, valid = features_to_array(part, packing, rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 if rows + batch.num_rows >= MIN_EMPTY_ROWS:  # spares single requests the time
                     missing.update(count_missing_values(packing.features.table, packed))
                 rows += len(valid)
-                yield _Chunk(x, valid, part, start + step >= batch.num_rows)
+                yield _Chunk(x, valid, part, ends_batch)
         warn_of_empty_features(getattr(self.data.preprocess, "columns", ()), missing, rows)
         if not self.outputs.unseen:  # otherwise the caller receives them as a column
             log_unseen_categories(unseen, rows)
+
+    def _divide_batch(self, batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, bool]]:
+        """Yield at least one chunk of rows that can be scored at once, and whether the chunk is the last."""
+        most = self.max_rows_per_chunk
+        while (count := self._decoder.for_rows(batch.slice(0, most)).limit_rows(most)) < batch.num_rows:
+            yield batch.slice(0, count), False
+            batch = batch.slice(count)
+        yield batch, True
 
     def _run_network(self, x: Array) -> Array:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)

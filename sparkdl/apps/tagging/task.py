@@ -104,8 +104,13 @@ class StepDecoder(Decoder):
     def limit_rows(self, count: int) -> int:
         if self.rows is None or self._text_kind is None:
             return count
-        longest = max((len(value) for value in self.rows.to_pylist() if isinstance(value, str | list)), default=0)
-        return min(count, 1 + MAX_PADDED_LENGTH // max(longest, 1))
+        longest = 0
+        for i, row in enumerate(self.rows[:count]):
+            value = row.as_py()
+            longest = max(longest, len(value) if isinstance(value, str | list) else 0)
+            if i * longest > MAX_PADDED_LENGTH:
+                return i
+        return count
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
         tags = {"prediction": pa.list_(LABEL_TYPES[type(self.data.classes[0])])}

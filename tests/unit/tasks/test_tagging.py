@@ -53,6 +53,24 @@ def test_entities_follow_the_prefixes(tags, expected):
     assert find_entities(tags.split()) == expected
 
 
+def test_a_long_text_does_not_divide_the_other_rows_of_its_batch(tagger, monkeypatch):
+    short = ["my card fee"] * 40
+    texts = [*short, "my xyz " * 100, *short]
+    expected = tagger.predict_labels(texts)
+    sizes = []
+    forward = nn.WordEncoder.forward
+
+    def record(layer, p, x, ctx):
+        sizes.append(len(x))
+        return forward(layer, p, x, ctx)
+
+    monkeypatch.setattr("sparkdl.apps.tagging.task.MAX_PADDED_LENGTH", 500)
+    monkeypatch.setattr(nn.WordEncoder, "forward", record)
+    actual = tagger.predict_labels(texts)
+    assert sizes == [40, 1, 40]
+    assert [[span["text"] for span in row] for row in actual] == [[span["text"] for span in row] for row in expected]
+
+
 def score_entities(tags, chosen, y):
     metrics = MetricSet(nn.PerStep(tags=tags), (EntityF1(),), (chosen.shape[1], len(tags)))
     sums = metrics.create_accumulator()
