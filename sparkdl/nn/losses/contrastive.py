@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,6 +16,7 @@ from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 ABSENT = 0  # the ID of a hard negative that a row does not have
 GROUP_SIZE = 32  # also that of validation and evaluation, if training compares whole minibatches
+CHUNK_QUERIES = 128  # that are ranked at once, so that memory grows only linearly with the rows
 MIN_NORM = 1e-12
 
 
@@ -59,20 +61,22 @@ class InBatchContrastive(Loss):
         if y.shape != z.shape[:2]:
             raise InvalidValueError(f"InBatchContrastive needs one ID per text, shape {z.shape[:2]}; got {y.shape}.")
         w = resolve_sample_weights(w, len(z))
-        own = np.flatnonzero(w)  # a worker gives no weight to the queries that the others rank
-        if not len(own):
+        if not w.any():
             return 0.0, 0.0, np.zeros_like(z)
         u, norms = _normalize(z.astype(np.float64))
-        logits = self.scale * compare_with_candidates(z, y, own)
-        logits -= logits.max(axis=1, keepdims=True)
-        log_p = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
-        is_positive = own[:, None] == np.arange(log_p.shape[1])
-        dcos = self.scale * w[own, None] * (np.exp(log_p) - is_positive)
         du = np.zeros_like(u)
-        du[own, 0] = dcos @ _list_candidates(u)
-        du[:, 1:] = (dcos.T @ u[own, 0]).reshape(-1, len(z), z.shape[2]).swapaxes(0, 1)
+        loss = 0.0
+        for own, similarities in compare_with_candidates(z, y, w):
+            logits = self.scale * similarities
+            logits -= logits.max(axis=1, keepdims=True)
+            log_p = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
+            is_positive = own[:, None] == np.arange(log_p.shape[1])
+            loss -= w[own] @ log_p[is_positive]
+            dcos = self.scale * w[own, None] * (np.exp(log_p) - is_positive)
+            du[own, 0] = dcos @ _list_candidates(u)
+            du[:, 1:] += (dcos.T @ u[own, 0]).reshape(-1, len(z), z.shape[2]).swapaxes(0, 1)
         dz = (du - u * (u * du).sum(axis=2, keepdims=True)) / norms
-        return float(-w[own] @ log_p[is_positive]), float(w.sum()), dz.astype(z.dtype)
+        return float(loss), float(w.sum()), dz.astype(z.dtype)
 
     def to_predictions(self, z: Array) -> Array:
         u, _ = _normalize(z)
@@ -94,20 +98,25 @@ def shares_negatives(loss: object) -> bool:
     return isinstance(loss, InBatchContrastive) and loss.group_size is None
 
 
-def compare_with_candidates(z: Array, ids: Array, own: Array) -> Array:
-    """Compute the cosine similarities (Q, (K - 1) N) of the queries `own` (Q,) and candidates, from z (N, K, D).
+def compare_with_candidates(z: Array, ids: Array, w: Array) -> Iterator[tuple[Array, Array]]:
+    """Yield rows (Q,) of z (N, K, D), and the cosine similarities (Q, (K - 1) N) of their queries and all candidates.
 
-    Column n holds the positive of row n. Any other candidate that is not a negative of a query gets -inf.
+    Column n holds the positive of row n. Any other candidate that is not a negative of a query gets -inf. Rows with
+    the weight 0 are skipped: a worker gives that weight to the queries that the others rank.
     """
     u, _ = _normalize(z.astype(np.float64))
-    queries = ids[own, :1]
-    candidates = _list_candidates(ids)
-    pairs = ids[np.isin(ids[:, 0], queries)]
-    has_same_query = (queries == pairs[:, 0]).astype(np.float32)
-    is_answer = has_same_query @ (pairs[:, 1:2] == candidates).astype(np.float32) > 0
-    is_excluded = is_answer | (candidates == queries) | (candidates == ABSENT)
-    is_excluded[np.arange(len(own)), own] = False
-    return np.where(is_excluded, -np.inf, u[own, 0] @ _list_candidates(u).T)
+    vectors = _list_candidates(u)
+    texts, text_index = np.unique(_list_candidates(ids), return_inverse=True)
+    rows = np.flatnonzero(w)
+    for start in range(0, len(rows), CHUNK_QUERIES):
+        own = rows[start : start + CHUNK_QUERIES]
+        queries, query_index = np.unique(ids[own, 0], return_inverse=True)
+        pairs = np.flatnonzero(np.isin(ids[:, 0], queries))
+        is_known = (texts == queries[:, None]) | (texts == ABSENT)
+        is_known[np.searchsorted(queries, ids[pairs, 0]), text_index[pairs]] = True
+        is_excluded = is_known[query_index][:, text_index]
+        is_excluded[np.arange(len(own)), own] = False
+        yield own, np.where(is_excluded, -np.inf, u[own, 0] @ vectors.T)
 
 
 def _list_candidates(rows: Array) -> Array:

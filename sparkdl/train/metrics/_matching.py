@@ -20,8 +20,7 @@ class MatchAccuracy(RowAveragedMetric):
         return "match_accuracy"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        own = np.flatnonzero(w)
-        similarities = compare_with_candidates(z, y, own)
-        positives = similarities[np.arange(len(own)), own]
-        similarities[np.arange(len(own)), own] = -np.inf
-        acc += w[own] @ (positives > similarities.max(axis=1)), w.sum()
+        for own, similarities in compare_with_candidates(z, y, w):
+            positives = similarities[np.arange(len(own)), own]
+            similarities[np.arange(len(own)), own] = -np.inf
+            acc += w[own] @ (positives > similarities.max(axis=1)), w[own].sum()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import shutil
+import tracemalloc
 from dataclasses import replace
 
 import numpy as np
@@ -96,6 +97,21 @@ def test_workers_and_microbatches_do_not_change_the_fit(strategy, workers, train
     model = train(valid=make_pairs(150), strategy=strategy, workers=workers, training=training)
     assert len(model.data.train_counts) == workers
     assert_same_fit(model, train_alone())
+
+
+def test_many_rows_are_ranked_in_chunks(monkeypatch):
+    rng = np.random.default_rng(0)
+    z = rng.standard_normal((1500, 2, 4))
+    ids = rng.integers(1, 1000, (1500, 2))
+    tracemalloc.start()
+    loss, _, dz = nn.InBatchContrastive()(z, ids, None)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < len(z) ** 2 * z.itemsize
+    monkeypatch.setattr("sparkdl.nn.losses.contrastive.CHUNK_QUERIES", len(z))
+    expected_loss, _, expected_dz = nn.InBatchContrastive()(z, ids, None)
+    assert loss == pytest.approx(expected_loss)
+    np.testing.assert_allclose(dz, expected_dz, atol=1e-9)
 
 
 def test_identical_texts_of_a_pair_get_different_dropout_masks():
