@@ -18,6 +18,7 @@ from sparkdl.defaults.resuming import RuleValues
 from sparkdl.defaults.sources import CHECKPOINT, Decision
 from sparkdl.defaults.version_choice import explain_limited_version
 from sparkdl.strategies import Strategy
+from sparkdl.train import TimeBudget
 
 
 class Departure(NamedTuple):
@@ -87,9 +88,11 @@ def _apply_recipe(
 ) -> Choice:
     settings = request.settings
     origin = start.origin
+    obstacle = _name_need_for_many_updates(request)
 
     def follow(recipe: Recipe) -> Choice:
-        return settings._follow_recipe(recipe, info, origin, grows_batches=constraints.allows_muon)
+        grows = constraints.allows_muon
+        return settings._follow_recipe(recipe, info, origin, grows_batches=grows, few_updates=obstacle is None)
 
     choice = recipe.choose(info, origin, constraints, follow)
     if not constraints.keeps_recipe or start.checkpoint is not None:
@@ -101,10 +104,22 @@ def _apply_recipe(
             "To combine both, set training.recipe = true"
         )
         return choice if settings.training.recipe else choice._replace(notes=(note,))
+    if info.train_rows <= MANY_ROWS:
+        setting = setting or obstacle
     if setting and recipe.prefers_large_batches(info, settings.training, origin):
         note = f"training with small batches and their optimizer, without Muon or averaged weights: {setting} is set"
         return choice._replace(notes=(note, *choice.notes))
     return choice
+
+
+def _name_need_for_many_updates(request: FitRequest) -> str | None:
+    """Name a setting with which few, large updates would train a worse model, if any.
+
+    A time budget may end the fit after a few steps, and unfrozen base weights would get the high rate of a new head.
+    """
+    if any(isinstance(callback, TimeBudget) for callback in request.settings.callbacks):
+        return "a TimeBudget"
+    return "model.freeze" if request.freeze else None
 
 
 def _adopt_checkpoint(choice: Choice, restored: RuleValues, finisher_values: Mapping[str, object] | None) -> Choice:

@@ -177,7 +177,9 @@ class FitSettings:
         choice = self._follow_recipe(recipe, info, Origin(saved_network_config, is_warm_start))
         return self._scale_learning_rate(choice.fit_spec, workers), choice.callbacks
 
-    def _follow_recipe(self, recipe: Recipe, info: DataInfo, origin: Origin, *, grows_batches: bool = True) -> Choice:
+    def _follow_recipe(
+        self, recipe: Recipe, info: DataInfo, origin: Origin, *, grows_batches: bool = True, few_updates: bool = True
+    ) -> Choice:
         """Build the model, and fill in the hyperparameters for one worker."""
         given = self._user_specified_components
         filled = recipe.fill_defaults(info, given, origin)
@@ -220,7 +222,7 @@ class FitSettings:
             _local_steps=choose_policy(info.spec, fixes_batches=is_fixed, is_warm_start=origin.is_warm_start),
         )
         choice = Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
-        if grows_batches and self._small_batch_setting is None:
+        if grows_batches and few_updates and self._small_batch_setting is None:
             return recipe.adapt_to_large_batches(choice, given.training, origin)
         return choice
 
