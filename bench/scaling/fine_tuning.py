@@ -16,8 +16,8 @@ real run, plus the planner's estimate for starting the further workers. ResNet-2
 Its steps are always simulated, because the latency of synchronized batch normalization decides their time, and its
 call lacks reading and validation.
 
-The minibatches do not depend on the cores, so every point has the loss of a fit on one core. `bench.deep.updates`
-compares that loss with the loss of small batches.
+The minibatches and the transformers' dropout do not depend on the cores, so every point has the loss of a fit on one
+core, up to rounding. `bench.deep.updates` compares that loss with the loss of small batches.
 """
 
 from __future__ import annotations

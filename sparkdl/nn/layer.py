@@ -140,8 +140,8 @@ class Ctx:
     step_key: tuple[int, ...] | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The rows of all forward passes of the step, on all workers. None means that there is only this pass.
     step_rows: int | None = field(default=None, kw_only=True, compare=False, repr=False)
-    # Whether a transformer's dropout masks depend only on `rng` and the sample, and not on the rest of the batch.
-    masks_by_sample: bool = field(default=False, kw_only=True, compare=False, repr=False)
+    # If set, a transformer's dropout masks follow from these 32 bits and the sample, on any worker and in any batch.
+    mask_seed: int | None = field(default=None, kw_only=True, compare=False, repr=False)
     # If a `Sequential` has trimmed the padding: the position of the first remaining step, and the untrimmed length.
     trimmed: tuple[int, int] | None = field(default=None, kw_only=True, compare=False, repr=False)
     # A worker's parameter views and accumulators, which spare a `Model` from building them in every step.

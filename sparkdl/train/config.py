@@ -13,6 +13,7 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
 from sparkdl.data.shards.balance import SharedRows
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
+from sparkdl.defaults.balance import BALANCE
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -275,6 +276,16 @@ class FitSpec:
         """Applies `training.augment` to stored rows."""
         is_first = self.info.spec.image == "none" and takes_channels_first(self.model.net, self.info.shape)
         return Augmenter(self.training.augment, self.info, self.training.seed, is_first)
+
+    @property
+    def has_large_batches(self) -> bool:
+        """Whether the workers may divide a minibatch by tokens. A transformer's dropout then follows the samples.
+
+        :meta private:
+        """
+        rules = BALANCE.select(self.info.spec)
+        update_rows = self.training.batch_size * self.training.accumulate
+        return self.info.train_rows >= rules.least_rows and update_rows >= rules.least_batch
 
     @property
     def local_steps(self) -> LocalStepPolicy:

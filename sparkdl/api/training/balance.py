@@ -31,10 +31,11 @@ RESULT_MARGIN = 4  # on the size of the features, for the labels and for Spark's
 def can_balance(task: FitSpec, strategy: Strategy | None) -> bool:
     """Return whether the workers of a fit divide its minibatches by tokens."""
     info = task.info
-    rules = BALANCE.select(info.spec)
-    if info.lengths is None or not rules.least_rows <= info.train_rows <= rules.most_bytes / info.lengths.row_bytes:
+    if info.lengths is None or not task.has_large_batches:
         return False
-    if task.training.batch_size * task.training.accumulate < rules.least_batch:
+    if info.train_rows * info.lengths.row_bytes > BALANCE.select(info.spec).most_bytes:
+        return False
+    if task.teacher is not None:  # each worker keeps the teacher's predictions for its own rows
         return False
     # Images and batch normalization need equal numbers of rows instead.
     layers = iter_layers(task.model.net, task.model.in_shape)

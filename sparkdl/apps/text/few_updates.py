@@ -1,7 +1,7 @@
 """Few, large updates for the LoRA adapters of a named model, so that each minibatch has rows for many workers.
 
 With so few updates AdamW loses accuracy, and Muon does not. `bench/deep/updates.py` compares both. The rule reads only
-the number of rows, so the model does not depend on the cluster.
+the number of rows, and not the cluster.
 """
 
 from __future__ import annotations

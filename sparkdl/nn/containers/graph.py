@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
@@ -291,7 +292,10 @@ class Graph(Container):
         for node in self.nodes:
             y, cache.merges[node.name] = merge_node_inputs(node.merge, [values[name] for name in node.inputs])
             if owner := _find_node_owning_parameters(node):
-                y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.for_sublayer(owner))
+                inner = ctx.for_sublayer(owner)
+                if ctx.mask_seed is not None:  # equal inputs of two nodes get different masks
+                    inner = inner._replace(mask_seed=zlib.crc32(node.name.encode(), ctx.mask_seed))
+                y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, inner)
             values[node.name], cache.shapes[node.name] = y, y.shape
             remaining_uses.subtract(node.inputs)
             for name in node.inputs:

@@ -215,8 +215,8 @@ class PackedTransformer(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, list[_SequenceChunk]]]:
         y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
-        groups = _chunk_sequences_by_length(lengths)
-        for rows, seeds in zip(groups, self._draw_seeds(x, groups, ctx), strict=True):
+        for rows in _chunk_sequences_by_length(lengths):
+            seeds = self._draw_seeds(x[rows], ctx)
             budget -= int(self.count_activations(lengths[rows]).sum())
             keeps = ctx.keep and (budget >= 0 or not chunks)
             run = self._start_chunk(x[rows], ctx, seeds, keep_cache=keeps)
@@ -240,14 +240,13 @@ class PackedTransformer(Layer):
                 dx[rows] = drows
         return dx
 
-    def _draw_seeds(self, x: Array, chunks: list[Array], ctx: Ctx) -> list[list[int]]:
-        """Return the seeds of each chunk's dropout masks."""
+    def _draw_seeds(self, x: Array, ctx: Ctx) -> list[int]:
+        """Return the seeds of a chunk's dropout masks."""
         if not ctx.train or not self.dropout or ctx.rng is None:
-            return [[] for _ in chunks]
-        if not ctx.masks_by_sample:
-            return [[int(ctx.rng.integers(2**63))] for _ in chunks]
-        seed = int(ctx.rng.integers(2**63))
-        return [[seed ^ zlib.crc32(sample[sample != 0]) for sample in x[rows]] for rows in chunks]
+            return []
+        if ctx.mask_seed is None:
+            return [int(ctx.rng.integers(2**63))]
+        return [ctx.mask_seed << 32 | zlib.crc32(sample[sample != 0]) for sample in x]
 
     def _start_chunk(self, x: Array, ctx: Ctx, seeds: list[int], keep_cache: bool) -> TransformerPass:
         """Start a pass with its own dropout. It cannot communicate, since workers differ in their number of chunks."""

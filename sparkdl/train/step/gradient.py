@@ -6,6 +6,7 @@ import math
 import os
 import threading
 import time
+import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -148,6 +149,7 @@ class ShardWorker:
         self._hooks = list(create_batch_hooks(task, own_rows))
         self.exchange = CommunicationHooks()
         self.negatives = NegativeExchange()
+        self._has_masks_by_sample = shares_negatives(task.model.loss) or task.has_large_batches
         is_divisible = share is None and task.is_divisible and not task.model.loss.compared_rows
         self.threads = MinibatchThreadPool(get_worker_core_count() if is_divisible else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
@@ -274,7 +276,8 @@ class ShardWorker:
             upcoming = [(*key[:-1], later) for later in range(step, step + _SEEDED_STEPS)]
             self._generators = {each: create_generator(*each, self.share.number) for each in upcoming}
         rng = self._generators.pop(key)
-        ctx = _TRAINING._replace(rng=rng, clock=profile, step_key=key)
+        mask_seed = zlib.crc32(" ".join(map(str, key)).encode()) if self._has_masks_by_sample else None
+        ctx = _TRAINING._replace(rng=rng, clock=profile, step_key=key, mask_seed=mask_seed)
         for hook in self._hooks:
             ctx = hook.extend_context(ctx, epoch, step, working)
         return ctx

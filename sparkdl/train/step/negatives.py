@@ -10,6 +10,7 @@ Rows are exchanged as records of their embeddings "z" (K, D), text IDs "y" (K,) 
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -18,7 +19,6 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import ShardReader
-from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.losses.contrastive import GROUP_SIZE
 from sparkdl.train.config import FitSpec
@@ -118,8 +118,8 @@ def evaluate_groups(metrics: MetricSet, rows: Array) -> Array:
 
 
 def _seed_pass(ctx: Ctx) -> Ctx:
-    """Return the context of one forward pass, with the same generator for all passes and workers of the step."""
-    return ctx._replace(rng=create_generator(*ctx.step_key), masks_by_sample=True) if ctx.step_key else ctx
+    """Return a context with a fresh copy of the step's generator, so that a repeated pass draws the same noise."""
+    return ctx._replace(rng=copy.deepcopy(ctx.rng))
 
 
 def _pack_rows(z: Array, y: Array | int, w: Array | None) -> Array:

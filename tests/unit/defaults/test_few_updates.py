@@ -19,6 +19,7 @@ from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.optim import AdamW, Muon
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
+from sparkdl.train import TimeBudget
 from tests.support.pretrained import make_images, write_model
 from tests.support.task_cases import CASES, ENCODER, make_answers, make_tagged_words
 
@@ -35,9 +36,9 @@ LLAMA = CASES["generation"].model["name"]
 ANSWERS = {"features": ["text"], "label": "other", "task": "generation"}
 
 
-def plan(rows, spec=CLASSIFIER, net=BERT, strategy=None, slots=8, **settings):
+def plan(rows, spec=CLASSIFIER, net=BERT, strategy=None, slots=8, freeze=(), **settings):
     """Plan a fit as if the data had this many rows."""
-    request = resolve_arguments(ROWS[:40], resolve_spec(spec), FitSettings(net, **settings), workers=1)
+    request = resolve_arguments(ROWS[:40], resolve_spec(spec), FitSettings(net, **settings), workers=1, freeze=freeze)
     with read_data(request) as dataset:
         request = dataset.complete_request(request)
         info = replace(dataset.shards.info, train_counts=(rows,))
@@ -135,8 +136,10 @@ def test_a_batch_size_keeps_the_epochs_of_version_9(spec, net):
         {"training": {"accumulate": 4}},
         {"net": {"name": BERT, "tune": "full"}},
         {"rows": 4095, "spec": ANSWERS, "net": LLAMA},
+        {"freeze": ["!*block_1/*"]},
+        {"callbacks": [TimeBudget(20)]},
     ],
-    ids=["few-rows", "few-rows-batch", "batch", "lr", "optimizer", "schedule", "accumulate", "full", "few-answers"],
+    ids=lambda options: "-".join(options),
 )
 def test_other_fits_stay_as_in_version_9(options):
     options = {"rows": 6000, "spec": CLASSIFIER} | options
@@ -144,10 +147,11 @@ def test_other_fits_stay_as_in_version_9(options):
     assert summarize(plan(**options).fit_spec) == summarize(plan(**released).fit_spec)
 
 
-def test_a_setting_that_keeps_small_batches_is_logged():
-    (departure,) = plan(6000, optimizer={"lr": 1e-4}).departures
+@pytest.mark.parametrize("options", [{"optimizer": {"lr": 1e-4}}, {"callbacks": [TimeBudget(20)]}], ids=["lr", "time"])
+def test_a_setting_that_keeps_small_batches_is_logged(options):
+    (departure,) = plan(6000, **options).departures
     assert "small batches" in departure.message
-    assert not plan(4799, optimizer={"lr": 1e-4}).departures
+    assert not plan(4799, **options).departures
 
 
 @pytest.mark.parametrize("rows", [6000, 300_000])
@@ -158,6 +162,14 @@ def test_retraining_updates_with_the_rate_and_the_batch_size_of_adamw(rows):
     assert isinstance(released.optimizer, AdamW)
     refit = LastRefit.from_fit(new, model, ReferenceStatistics().to_json(), rows)
     assert (refit.lr, refit.batch_size) == (released.optimizer.lr, released.training.batch_size)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("spec", [CLASSIFIER, PAIRS, TAGGER], ids=["classifier", "pairs", "tagger"])
+def test_dropout_is_the_same_on_any_number_of_workers(spec):
+    training = {"batch_size": 128, "steps_per_epoch": 3, "epochs": 1, "dtype": "float64"}
+    one, three = (sparkdl.fit(ROWS[:1200], BERT, spec, training=training, workers=workers) for workers in (1, 3))
+    np.testing.assert_allclose(three.params, one.params, atol=1e-6)
 
 
 @pytest.fixture(scope="module")
