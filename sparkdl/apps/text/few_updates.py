@@ -27,7 +27,6 @@ from sparkdl.train import FitSpec, Training
 
 SOURCE = Source("few, large updates of adapters", __name__)
 ADAPTERS = "*/lora_?"
-MIN_BATCH = 128  # rows that do not suffice for this size are learned better with small batches and AdamW
 MAX_BATCH = 4096
 GROWTH_ROWS = 10_000  # beyond this many rows, the updates grow with the cube root of the rows
 RATE_UPDATES = 100  # the length of a fit that gets the rates as they are
@@ -53,10 +52,12 @@ class AdapterRecipe(Recipe):
     Attributes:
         default_epochs: The epochs of a default fit on many rows.
         min_updates: The fewest updates in those epochs that are as accurate as small batches.
+        min_batch: The smallest batch. Rows that do not suffice for that size keep small batches and AdamW.
     """
 
     default_epochs: ClassVar[int]
     min_updates: ClassVar[int]
+    min_batch: ClassVar[int]
 
     @abstractmethod
     def choose_muon_rates(self, info: DataInfo, origin: Origin) -> Rates:
@@ -82,13 +83,13 @@ class AdapterRecipe(Recipe):
         if not FEW_UPDATES.select(info.spec).applies or not has_adapters or origin.is_warm_start:
             return None
         rows = info.train_rows
-        if rows * self.default_epochs < self.min_updates * MIN_BATCH:
+        if rows * self.default_epochs < self.min_updates * self.min_batch:
             return None
         samples = rows * min(apply_default(given.epochs, self.default_epochs), self.default_epochs)
         updates = self.min_updates * max(rows / GROWTH_ROWS, 1.0) ** (1 / 3)
         largest = 1 << int(math.log2(samples / updates))
         batch_size = apply_default(given.batch_size, min(largest, MAX_BATCH))
-        return batch_size if batch_size >= MIN_BATCH else None
+        return batch_size if batch_size >= self.min_batch else None
 
 
 def _switch_to_muon(small: FitSpec, training: Training, own: Rates) -> FitSpec:

@@ -42,7 +42,7 @@ BATCH = 16
 UPDATES = 100  # which few rows approach by more epochs
 MAX_EPOCHS = 3
 RATES = Rates(lora=2e-3, scales_lora=True)
-MUON_RATES = Rates(lora=0.007, scales_lora=True)
+MUON_RATES = Rates(lora=0.014, scales_lora=True)
 PASS_TOKENS = 0.85 * CHUNK_TOKENS  # a pass of several chunks would compute all but the first twice
 VERDICT_ROWS = 64
 
@@ -52,7 +52,8 @@ class LanguageModelRecipe(AdapterRecipe):
 
     operations = frozenset({"large batches"})
     default_epochs = 1
-    min_updates = 32
+    min_updates = 64
+    min_batch = 64
 
     def name_rule(self, spec: DataSpec) -> Source:
         return SOURCE

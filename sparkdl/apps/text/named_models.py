@@ -76,6 +76,7 @@ class NamedModelRecipe(AdapterRecipe):
     operations = frozenset({"large batches", "ensembles", "distillation"})
     default_epochs = EPOCHS
     min_updates = 75
+    min_batch = 128
 
     def name_rule(self, spec: DataSpec) -> Source:
         return finetuning_defaults.SOURCE

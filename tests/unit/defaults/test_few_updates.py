@@ -65,7 +65,7 @@ def test_the_batch_size_follows_the_rows_and_leaves_enough_updates(rows, epochs,
     assert fit_spec.optimizer.lr == pytest.approx(0.07 / math.sqrt(fit_spec.total_steps))
 
 
-@pytest.mark.parametrize(("rows", "batch_size"), [(4096, 128), (9500, 256), (95_000, 1024), (5_000_000, 4096)])
+@pytest.mark.parametrize(("rows", "batch_size"), [(4096, 64), (9500, 128), (95_000, 512), (5_000_000, 4096)])
 def test_a_language_model_takes_one_epoch_of_large_batches(rows, batch_size):
     training = plan(rows, ANSWERS, LLAMA).fit_spec.training
     assert (training.batch_size, training.epochs) == (batch_size, 1)
@@ -192,7 +192,7 @@ def test_each_job_type_trains_a_language_model_with_few_updates(strategy):
     spec = {"features": ["prompt"], "label": "y", "valid_fraction": 0.0}
     model = sparkdl.fit(make_answers(4096, 0), LLAMA, spec, strategy=strategy, workers=4)
     assert model.settings["optimizer.name"].value == "muon"
-    assert model.updates == 32
+    assert model.updates == 64
     assert model.verdict.beats_baseline
 
 
