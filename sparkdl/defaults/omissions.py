@@ -87,6 +87,7 @@ def allow_omitting(
     also_shown: Mapping[str, str] | None = None,
     dumps_omitted: bool = False,
     set_by: Mapping[str, str] | None = None,
+    equals_default: bool = False,
 ) -> Callable[[type[_T]], type[_T]]:
     """Return a decorator for a dataclass with fields whose defaults a fit may replace.
 
@@ -99,6 +100,7 @@ def allow_omitting(
         dumps_omitted: Whether a full dump has the omitted values too, as those of [data] and [training] do.
         set_by: For a field, a boolean argument whose explicit False counts as setting the field. A boolean cannot carry
             a mark itself.
+        equals_default: Whether an omitted field still equals its default, for a class whose dump has no marks.
     """
 
     def describe(settings: Any) -> dict[str, Any]:
@@ -122,7 +124,7 @@ def allow_omitting(
         cls._omittable_fields = names
         cls._dumps_omitted = dumps_omitted
         cls.__init__ = _mark_missing_arguments(cls.__init__, names, set_by or {})
-        cls.__eq__ = compare
+        cls.__eq__ = compare_values if equals_default else compare
         cls.__repr__ = format_settings
         return cls
 

@@ -20,7 +20,7 @@ CHUNK_QUERIES = 128  # that are ranked at once, so that memory grows only linear
 MIN_NORM = 1e-12
 
 
-@allow_omitting("group_size", dumps_omitted=True)
+@allow_omitting("group_size", dumps_omitted=True, equals_default=True)
 @dataclass(frozen=True)
 class InBatchContrastive(Loss):
     """Cross-entropy of picking each query's positive among a group of rows (InfoNCE; van den Oord et al. 2018).

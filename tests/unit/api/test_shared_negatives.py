@@ -20,6 +20,7 @@ from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import choose_workers, describe_cluster
 from sparkdl.backends.base import TaskSlots
+from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce
 from tests.support.pretrained import GOLDEN, WORDS
@@ -154,7 +155,9 @@ def test_the_planner_gives_a_costly_encoder_all_slots(version, workers):
 def test_a_dumped_configuration_keeps_the_omission_of_the_group_size(loss):
     data = {"train": "pairs", "features": ["query", "answer"], "task": "text_pairs", "columns": {"query": COLUMN}}
     given = config.from_dict({"data": data, "loss": {"name": "in_batch_contrastive", "scale": 10, **loss}})
-    assert config.from_dict(config.to_dict(given)).loss == nn.InBatchContrastive(10, **loss)
+    restored = config.from_dict(config.to_dict(given)).loss
+    assert restored == nn.InBatchContrastive(10, 32)
+    assert is_omitted(restored.group_size) == (not loss)
 
 
 def test_a_worker_with_local_steps_compares_all_of_its_rows(caplog):
