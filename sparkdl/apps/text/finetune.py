@@ -64,13 +64,13 @@ def copy_pretrained_encoder_weights(
     `prefixes` begin the names of each encoder's parameters. They default to the network's encoders in forward order.
     """
     views = model.layout.view_by_name(params)
-    prefixes = prefixes or list(find_encoders(model.net, model.in_shape))
     for name, value in name_encoder_weights(model, encoders, prefixes).items():
         views[name][...] = value
 
 
-def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Sequence[str]) -> dict[str, Array]:
+def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Sequence[str] | None) -> dict[str, Array]:
     """Return the encoders' weights by the model's parameter names. Raise ConfigError unless they fit the model."""
+    prefixes = prefixes or list(find_encoders(model.net, model.in_shape))
     shapes = model.layout.shapes()
     weights = {}
     if encoders and len(prefixes) != len(encoders):
