@@ -13,7 +13,6 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
 from sparkdl.data.shards.balance import SharedRows
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
-from sparkdl.defaults.balance import BALANCE
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -210,6 +209,7 @@ class FitSpec:
         step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
         update_settings: The learning rate and the batch size for retraining, if that uses another optimizer.
         shared_rows: A copy of all training rows, if the workers divide each minibatch by tokens.
+        masks_by_sample: Whether a transformer's dropout masks follow from the sample, instead of from the worker.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
@@ -230,6 +230,7 @@ class FitSpec:
     step_offset: int = field(default=0, kw_only=True, repr=False)
     update_settings: tuple[float, int] | None = field(default=None, kw_only=True, repr=False)
     shared_rows: SharedRows | None = field(default=None, kw_only=True, repr=False, compare=False)
+    masks_by_sample: bool = field(default=False, kw_only=True, repr=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
@@ -276,16 +277,6 @@ class FitSpec:
         """Applies `training.augment` to stored rows."""
         is_first = self.info.spec.image == "none" and takes_channels_first(self.model.net, self.info.shape)
         return Augmenter(self.training.augment, self.info, self.training.seed, is_first)
-
-    @property
-    def has_large_batches(self) -> bool:
-        """Whether the workers may divide a minibatch by tokens. A transformer's dropout then follows the samples.
-
-        :meta private:
-        """
-        rules = BALANCE.select(self.info.spec)
-        update_rows = self.training.batch_size * self.training.accumulate
-        return self.info.train_rows >= rules.least_rows and update_rows >= rules.least_batch
 
     @property
     def local_steps(self) -> LocalStepPolicy:

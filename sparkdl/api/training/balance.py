@@ -28,10 +28,17 @@ log = logging.getLogger(__name__)
 RESULT_MARGIN = 4  # on the size of the features, for the labels and for Spark's serialization
 
 
+def has_large_batches(task: FitSpec) -> bool:
+    """Return whether a fit has enough rows, in all and per update, for a division by tokens."""
+    rules = BALANCE.select(task.info.spec)
+    update_rows = task.training.batch_size * task.training.accumulate
+    return task.info.train_rows >= rules.least_rows and update_rows >= rules.least_batch
+
+
 def can_balance(task: FitSpec, strategy: Strategy | None) -> bool:
     """Return whether the workers of a fit divide its minibatches by tokens."""
     info = task.info
-    if info.lengths is None or not task.has_large_batches:
+    if info.lengths is None or not has_large_batches(task):
         return False
     if info.train_rows * info.lengths.row_bytes > BALANCE.select(info.spec).most_bytes:
         return False

@@ -149,7 +149,7 @@ class ShardWorker:
         self._hooks = list(create_batch_hooks(task, own_rows))
         self.exchange = CommunicationHooks()
         self.negatives = NegativeExchange()
-        self._has_masks_by_sample = shares_negatives(task.model.loss) or task.has_large_batches
+        self._has_masks_by_sample = shares_negatives(task.model.loss) or task.masks_by_sample
         is_divisible = share is None and task.is_divisible and not task.model.loss.compared_rows
         self.threads = MinibatchThreadPool(get_worker_core_count() if is_divisible else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
