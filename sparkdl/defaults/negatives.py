@@ -13,7 +13,7 @@ from sparkdl.train import Training
 
 
 class NegativeRules(NamedTuple):
-    """Whether a loss without a group size compares all rows of an update."""
+    """Whether a contrastive loss without `group_size` takes its negatives from the global batch."""
 
     are_shared: bool = False
 
@@ -22,7 +22,7 @@ NEGATIVES = VersionTable(NegativeRules(), {10: {"are_shared": True}})
 
 
 def can_share_negatives(loss: Loss, training: Training, strategy: Strategy) -> bool:
-    """Return whether neither the loss nor an option asks for fixed groups."""
+    """Return whether the loss, the training options and the strategy allow negatives from all workers."""
     needs_shares = training.virtual_workers or getattr(strategy, "redundant", False)
     is_open = type(loss) is InBatchContrastive and is_omitted(loss.group_size)
     return is_open and is_built_in(strategy) and not needs_shares

@@ -77,7 +77,7 @@ def check_groups(training: Training, loss: Loss) -> None:
 
 
 def warn_of_few_negatives(task: FitSpec, strategy: Strategy, workers: int) -> None:
-    """Warn if each worker compares only its own rows, and has few."""
+    """Warn if the strategy limits in-batch negatives to each worker's local batch, and that batch is small."""
     size = task.model.loss.compared_rows
     is_local = not task.training.virtual_workers and not get_traits(strategy).balances_tokens
     if size and is_local and workers > 1 and task.training.batch_size < workers * size / 2:

@@ -29,7 +29,7 @@ RESULT_MARGIN = 4  # on the size of the features, for the labels and for Spark's
 
 
 def has_large_batches(task: FitSpec) -> bool:
-    """Return whether a fit has enough rows, in all and per update, for a division by tokens."""
+    """Return whether the training set and the global batch are large enough to balance tokens among workers."""
     rules = BALANCE.select(task.info.spec)
     update_rows = task.training.batch_size * task.training.accumulate
     return task.info.train_rows >= rules.least_rows and update_rows >= rules.least_batch

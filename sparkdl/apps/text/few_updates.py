@@ -47,7 +47,7 @@ FEW_UPDATES = VersionTable(FewUpdates(), {10: {"applies": True}})
 
 
 class AdapterRecipe(Recipe):
-    """Base class of the recipes of named models. It replaces their small batches if the rows are enough.
+    """Base class of LoRA recipes, which switch from AdamW to Muon with large batches on enough training rows.
 
     Attributes:
         default_epochs: The epochs of a default fit on many rows.

@@ -241,7 +241,7 @@ class PackedTransformer(Layer):
         return dx
 
     def _draw_seeds(self, x: Array, ctx: Ctx) -> list[int]:
-        """Return the seeds of a chunk's dropout masks."""
+        """Return a chunk's dropout seeds: one per sample with `ctx.mask_seed`, else one, and none without dropout."""
         if not ctx.train or not self.dropout or ctx.rng is None:
             return []
         if ctx.mask_seed is None:
@@ -249,7 +249,7 @@ class PackedTransformer(Layer):
         return [ctx.mask_seed << 32 | zlib.crc32(sample[sample != 0]) for sample in x]
 
     def _start_chunk(self, x: Array, ctx: Ctx, seeds: list[int], keep_cache: bool) -> TransformerPass:
-        """Start a pass with its own dropout. It cannot communicate, since workers differ in their number of chunks."""
+        """Create the pass over one chunk, without communication hooks: workers differ in their number of chunks."""
         streams = [Ctx(ctx.train, np.random.default_rng(seed), keep=keep_cache) for seed in seeds]
         run = self._start_pass(x, streams[0] if streams else Ctx(ctx.train, keep=keep_cache))
         run.streams = streams

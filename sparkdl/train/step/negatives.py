@@ -42,7 +42,7 @@ class NegativeExchange(NamedTuple):
     dz: Array | None = None
 
     def gather(self, rows: Array) -> tuple[Array, slice]:
-        """Return the records of all ranks, and the position of this rank's `rows` among them."""
+        """Allgather the embeddings, text IDs and weights in `rows`. Also return this rank's slice of the result."""
         parts = self.allgather(rows.view(np.uint8))
         start = sum(map(len, parts[: self.rank])) // rows.itemsize
         return np.concatenate(parts).view(rows.dtype), slice(start, start + len(rows))
