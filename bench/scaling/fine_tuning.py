@@ -203,7 +203,7 @@ def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Poin
     with (
         SparkSession.builder.master(f"local[{cores}]").config(map=settings).getOrCreate() as spark,
         # Paced workers keep no activations, for which this machine would be too small.
-        patch("sparkdl.api.training.execution.check_training_memory"),
+        patch("sparkdl.api.training.memory._measure_demands", return_value=()),
     ):
         rows = spark.read.parquet(str(folder / "rows.parquet"))
         rows.count()  # the first job of a JVM is slow

@@ -8,7 +8,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from sparkdl._security import Security, get_security, inherit_security
@@ -116,8 +116,11 @@ class TrialJob:
 
     def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> TrialOutcome:
         started = time.monotonic()
-        check_training_memory(self.task, self.strategy, shards, backend, freeze=self.frozen, callbacks=self.callbacks)
+        microbatch_size = check_training_memory(
+            self.task, self.strategy, shards, backend, freeze=self.frozen, callbacks=self.callbacks
+        )
         task, run, _ = self.start.initialize_training_state(self.task, backend, None, self.frozen)
+        task = replace(task, training=replace(task.training, microbatch_size=microbatch_size))
         files = open_temporary_files()
         saved = CheckpointManager(files, folder, task.model.layout, every_epochs=None)
         if self.state:

@@ -21,7 +21,7 @@ from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, awaits_refit
 from sparkdl.api.training.growth import FitGrowth
-from sparkdl.api.training.memory import check_training_memory, is_model_divided
+from sparkdl.api.training.memory import check_training_memory, has_headroom_for_workers, is_model_divided
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.precision import (
     LONG_FIT_S,
@@ -39,6 +39,7 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
+from sparkdl.defaults.sources import Source
 from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
@@ -53,6 +54,7 @@ from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 log = logging.getLogger(__name__)
 
+MEMORY = Source("the free memory of the hosts", __name__)
 MIN_PARALLEL_BLAS_WORK = 1e9  # forward operations per minibatch below which multithreaded BLAS is slower
 
 
@@ -108,6 +110,8 @@ def train(
         TrainingError: If training fails.
     """
     with regroup(plan, dataset) as (plan, dataset), ExitStack() as stack:
+        while (fewer := _reduce_workers_for_memory(plan, dataset)) is not None:
+            plan, dataset = stack.enter_context(regroup(fewer, dataset))
         plan.log_departures()
         fit_spec, run, writer = _initialize(plan, dataset)
         stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
@@ -158,10 +162,30 @@ def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]
         shards.delete()
 
 
+def _reduce_workers_for_memory(plan: FitPlan, dataset: Dataset) -> FitPlan | None:
+    """Return the plan with half its workers if large batches have added more workers than the memory holds."""
+    fit_spec = plan.fit_spec
+    if fit_spec.update_settings is None or dataset.cluster.is_fixed:
+        return None
+    _, small_batch = fit_spec.update_settings
+    workers = dataset.cluster.round_count(max(small_batch, plan.workers // 2))
+    if workers >= plan.workers or has_headroom_for_workers(
+        fit_spec, plan.strategy, dataset.shards, dataset.backend, freeze=plan.freeze, callbacks=plan.callbacks
+    ):
+        return None
+    log.warning(
+        "the hosts have too little memory for %d workers, so the fit takes %d. Give the executors more memory",
+        plan.workers,
+        workers,
+    )
+    fewer = plan.with_workers(plan.strategy, dataset.cluster.place(workers), MEMORY)
+    return replace(fewer, reason="more would not fit into memory")
+
+
 def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
     """Check the memory, and initialize or restore the weights."""
     start = dataset.start
-    check_training_memory(
+    microbatch_size = check_training_memory(
         plan.fit_spec, plan.strategy, dataset.shards, dataset.backend, freeze=plan.freeze, callbacks=plan.callbacks
     )
     values = None if start.plan is None else plan.export_values()
@@ -173,7 +197,9 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     final = flatten_settings(data=fit_spec.info.spec)
     run.settings |= {key: final[key] for key in ("data.valid_fraction", VERSION_KEY)}
     del run.settings["model.weights"]
-    return fit_spec, run, writer
+    # The settings keep the planned bound, so that a fit on other hosts can resume this one.
+    training = replace(fit_spec.training, microbatch_size=microbatch_size)
+    return replace(fit_spec, training=training), run, writer
 
 
 def _quantize_if_int8(fit_spec: FitSpec) -> FitSpec:

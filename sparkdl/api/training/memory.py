@@ -1,13 +1,14 @@
-"""Check that the driver and the workers have the memory for a fit, before its weights are allocated."""
+"""Check that the driver and the workers have the memory for a fit, and adapt its microbatches to that memory."""
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import add
 from pathlib import Path
@@ -29,7 +30,10 @@ from sparkdl.tasks.registry import get_task
 from sparkdl.train import BestModel, Callback, FitSpec
 from sparkdl.train.footprint import count_state_vectors
 
+log = logging.getLogger(__name__)
+
 ACTIVATION_COPIES = 3  # of the widest layer: its output, the next layer's, and a gradient
+ACTIVATION_SHARE = 0.5  # of the memory that is left for activations, because the estimates omit temporary arrays
 ADVICE = (
     "Fewer workers per host or a smaller batch can also help, and so can a partitioned model: strategy.shard_tables, "
     'or the strategy "model_parallel".'
@@ -104,6 +108,30 @@ def is_model_divided(task: FitSpec, strategy: Strategy) -> bool:
     return shards_tables or get_traits(strategy).state == "partitioned"
 
 
+class _Demand(NamedTuple):
+    """The free bytes of a memory pool, and the processes or threads of a fit that use the pool."""
+
+    footprint: _Footprint
+    host: str
+    free: int
+    has_driver: bool
+    workers: int
+    threads: bool
+
+    def estimate(self, model: Model, microbatch_size: int | None) -> dict[str, int]:
+        """Estimate the bytes that the fit needs from the pool, by purpose."""
+        task = self.footprint.task
+        task = replace(task, training=replace(task.training, microbatch_size=microbatch_size))
+        footprint = replace(self.footprint, task=task)
+        return footprint.estimate(model, driver=self.has_driver, workers=self.workers, threads=self.threads)
+
+    def has_headroom(self, microbatch_size: int) -> bool:
+        """Return whether the activations of such microbatches take at most `ACTIVATION_SHARE` of the rest."""
+        needs = self.estimate(self.footprint.task.model, microbatch_size)
+        activations = needs.pop("activations")
+        return activations <= ACTIVATION_SHARE * (self.free - sum(needs.values()))
+
+
 def check_training_memory(
     task: FitSpec,
     strategy: Strategy,
@@ -112,26 +140,74 @@ def check_training_memory(
     *,
     freeze: Sequence[str] = (),
     callbacks: Sequence[Callback] = (),
-) -> None:
-    """Raise ConfigError, naming the sizes to lower, if the driver or a worker's host has too little memory for a fit.
+) -> int | None:
+    """Return the microbatch size with which the driver and the workers' hosts have enough memory for a fit.
 
-    `freeze` holds the patterns of the parameters that will not be trained. Only a large model costs a Spark job.
+    Only a fit with few, large updates gets smaller microbatches than its own, which changes only the rounding. `freeze`
+    holds the patterns of the parameters that will not be trained. Only a large model costs a Spark job.
+
+    Raises:
+        ConfigError: If the memory does not suffice. The message names the sizes to lower.
     """
-    model = task.model
-    frozen = frozenset(find_frozen_parameters(task, freeze))
-    keeps_best = any(isinstance(c, BestModel) or getattr(c, "restore_best", False) for c in callbacks)
-    footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)
-    if sum(footprint.estimate(model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
-        return
+    demands = list(_measure_demands(task, strategy, shards, backend, freeze, callbacks))
+    rows = task.training.microbatch_size
+    while task.update_settings and rows and rows > 1 and not all(demand.has_headroom(rows) for demand in demands):
+        rows //= 2
     own_advice = get_task(task.info).memory_advice
     advice = own_advice or ADVICE
     if sizes := get_task(task.info).describe_sizes():
         advice = f"The sizes of this network follow from {sizes}. {ADVICE}"
+    for demand in demands:
+        workers = demand.workers
+        users = ["the driver"] * demand.has_driver + [f"{workers} worker{'s' * (workers > 1)}"] * (workers > 0)
+        require_memory(
+            task.model,
+            partial(demand.estimate, microbatch_size=rows),
+            demand.free,
+            where=f"for {' and '.join(users)} on {demand.host}",
+            columns=getattr(task.info.preprocess, "column_kinds", None),
+            advice=advice,
+            is_resizable=not own_advice,
+        )
+    if rows != task.training.microbatch_size:
+        log.info("to fit into memory, each worker passes at most %d rows through the network at once", rows)
+    return rows
+
+
+def has_headroom_for_workers(
+    task: FitSpec,
+    strategy: Strategy,
+    shards: Shards,
+    backend: Backend,
+    *,
+    freeze: Sequence[str] = (),
+    callbacks: Sequence[Callback] = (),
+) -> bool:
+    """Return whether the hosts have ample memory for one worker per shard, with microbatches of one row."""
+    return all(
+        demand.has_headroom(1) for demand in _measure_demands(task, strategy, shards, backend, freeze, callbacks)
+    )
+
+
+def _measure_demands(
+    task: FitSpec,
+    strategy: Strategy,
+    shards: Shards,
+    backend: Backend,
+    freeze: Sequence[str],
+    callbacks: Sequence[Callback],
+) -> Iterator[_Demand]:
+    """Yield the demand on each memory pool, or nothing if the fit is small."""
+    frozen = frozenset(find_frozen_parameters(task, freeze))
+    keeps_best = any(isinstance(c, BestModel) or getattr(c, "restore_best", False) for c in callbacks)
+    footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)
+    if sum(footprint.estimate(task.model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
+        return
     slots = backend.slots()
     threads = slots.within == "process"
     own = _measure_memory()
     found = own * footprint.workers if threads else backend.tree_aggregate(shards, _measure_memory, add, 1)
-    if own_advice and (container := find_hidden_memory_limit(backend)):
+    if get_task(task.info).memory_advice and (container := find_hidden_memory_limit(backend)):
         found = [*found, (_MemoryPool("an executor's container", "", pid=-1), container)]
     counts = Counter(pool for pool, _ in found)
     for pool, free in dict(own + found).items():
@@ -139,16 +215,7 @@ def check_training_memory(
         # Shards outnumber the slots with tree aggregation, and a process runs one task at a time.
         limit = int(not driver) if pool.pid and not threads else slots.tasks or footprint.workers
         workers = counts[pool] if threads and get_traits(strategy).state != "driver" else min(counts[pool], limit)
-        users = ["the driver"] * driver + [f"{workers} worker{'s' * (workers > 1)}"] * (workers > 0)
-        require_memory(
-            model,
-            partial(footprint.estimate, driver=driver, workers=workers, threads=threads),
-            free,
-            where=f"for {' and '.join(users)} on {pool.host}",
-            columns=getattr(task.info.preprocess, "column_kinds", None),
-            advice=advice,
-            is_resizable=not own_advice,
-        )
+        yield _Demand(footprint, pool.host, free, driver, workers, threads)
 
 
 def _measure_memory(_: ShardHandle | None = None) -> list[tuple[_MemoryPool, int]]:

@@ -102,10 +102,10 @@ class FitPlan:
         """The number of ranks."""
         return len(self.placement.parts)
 
-    def with_workers(self, strategy: Strategy, placement: Placement) -> FitPlan:
-        """Return the plan with the fit's final strategy and worker count."""
+    def with_workers(self, strategy: Strategy, placement: Placement, source: Source = RESIZED) -> FitPlan:
+        """Return the plan with another strategy and worker count, which `source` has decided."""
         workers = len(placement.parts)
-        decisions = [*self.decisions, Decision(RESIZED, {"strategy": strategy, "training.workers": workers})]
+        decisions = [*self.decisions, Decision(source, {"strategy": strategy, "training.workers": workers})]
         arguments = self.arguments
         if arguments and not arguments["values"].get("scale_lr"):  # whose rate follows the planned count
             arguments = {**arguments, "values": arguments["values"] | {"workers": workers}}

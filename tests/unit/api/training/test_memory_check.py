@@ -11,7 +11,11 @@ import pytest
 
 import sparkdl
 from sparkdl.api.training import memory as _memory
+from sparkdl.backends import LocalBackend
+from sparkdl.backends.base import TaskSlots
 from sparkdl.errors import ConfigError
+from tests.support.task_cases import CASES as TASKS
+from tests.support.task_cases import make_answers
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -81,3 +85,48 @@ def test_only_the_copies_that_exist_are_counted(relief: dict[str, Any]) -> None:
         start("mlp", columns, workers=2, strategy="allreduce")
     with pytest.raises(Started):
         start("mlp", columns, workers=2, **relief)
+
+
+class Wide(LocalBackend):
+    """Threads that stand for a host with many task slots."""
+
+    def __init__(self, slots: int) -> None:
+        super().__init__()
+        self.count = slots
+
+    def slots(self) -> TaskSlots:
+        return TaskSlots(self.count, within="process")
+
+
+def start_language_model(monkeypatch, memory, slots, version=10):
+    """Start a default fit that uses as many slots as its batches allow, and return its description."""
+
+    def choose_most(cluster, task, workload):
+        return min(cluster.most, task.training.batch_size), "all slots pay"
+
+    def stop(fit_spec, *_, **__):
+        raise Started(fit_spec)
+
+    monkeypatch.setattr(_memory, "available_memory", lambda: memory)
+    monkeypatch.setattr("sparkdl.api.training.workers._choose_paying_count", choose_most)
+    monkeypatch.setattr("sparkdl.api.training.execution.train_on_shards", stop)
+    spec = {"features": ["prompt"], "label": "y", "valid_fraction": 0.0, "defaults_version": version}
+    with pytest.raises(Started) as started:
+        sparkdl.fit(make_answers(4096, 0), TASKS["generation"].model["name"], spec, backend=Wide(slots))
+    return started.value.args[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("slots", "workers"), [(8, 8), (64, 16)])
+def test_large_batches_run_in_the_least_memory_that_small_batches_need(monkeypatch, slots, workers):
+    with pytest.raises(ConfigError, match="needs at least") as error:
+        start_language_model(monkeypatch, 1, slots, version=9)
+    size, unit = re.search(r"at least ([\d.]+) (\w)B", str(error.value)).groups()
+    memory = int(1.05 * float(size) * {"k": 1e3, "M": 1e6}[unit])
+    assert start_language_model(monkeypatch, memory, slots, version=9).training.batch_size == 16
+    tight = start_language_model(monkeypatch, memory, slots)
+    assert (tight.training.batch_size, tight.training.microbatch_size) == (64, 1)
+    assert len(tight.info.train_counts) == workers
+    ample = start_language_model(monkeypatch, 100 * memory, slots)
+    assert ample.training.microbatch_size > 8
+    assert len(ample.info.train_counts) == slots
