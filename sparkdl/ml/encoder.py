@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import posixpath
 from collections.abc import Iterator
@@ -23,11 +22,12 @@ from sparkdl import pretrained
 from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data.names import select_sources
+from sparkdl.data.row_cost import estimate_encoder_cost
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.data.spark.columns import find_columns, quote_column
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
-from sparkdl.data.spark.parallelism import split_for_scoring
+from sparkdl.data.spark.scoring_tasks import split_for_scoring
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import describe_image_value, load_image_value
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
@@ -138,7 +138,7 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
         sources = select_sources(dataset.columns, [source])
         if not encoder.is_quantized:
             suggest_int8(dataset, sources, [(encoder.net, encoder.in_shape)], "Set int8=True")
-        dataset = split_for_scoring(dataset, sources, math.inf)
+        dataset = split_for_scoring(dataset, sources, estimate_encoder_cost(sources[0], encoder))
         return dataset.select("*", array_to_vector(encode(column)).alias(output, metadata=size))
 
 

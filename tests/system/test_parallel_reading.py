@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
-import math
 import os
 from dataclasses import replace
 
@@ -14,12 +12,10 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl.cli._output import PredictionOutputOptions
-from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import DataSpec, Placement, Text, write_local_shards
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.materialize import write_shards
-from sparkdl.data.spark.parallelism import count_reading_tasks, distribute_rows, distribute_scan, split_for_scoring
+from sparkdl.data.spark.parallelism import count_reading_tasks, distribute_rows, distribute_scan
 from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
 from sparkdl.errors import DataError, TrainingError
 from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
@@ -142,46 +138,6 @@ def test_errors_name_the_position_of_a_row_before_it_was_moved(spark, tmp_path, 
     spec = DataSpec("x", "y", image="encoded")
     with pytest.raises(DataError, match="partition 0, row 7,"):
         write_shards(df if reader == "pyarrow" else df.where("y >= 0"), spec, 1)
-
-
-def test_scoring_one_file_uses_every_slot_and_keeps_the_order(spark, tmp_path):
-    model = sparkdl.fit(table(40), "mlp", ENCODED, training={"epochs": 1}, workers=1)
-    lines = "".join(f"{row},name {row % 5}\n" for row in range(200))
-    (tmp_path / "rows.csv.gz").write_bytes(gzip.compress(f"x,name\n{lines}".encode()))
-    df = read_files(spark, tmp_path / "rows.csv.gz", info=model.data)
-    before = count_jobs(spark)
-    scored = model.transform(df, probability="").withColumn("task", F.spark_partition_id())
-    assert count_jobs(spark) == before
-    write_predictions(scored, df.columns, PredictionOutputOptions(str(tmp_path / "out.parquet"), single_file=True))
-    written = pq.read_table(tmp_path / "out.parquet")
-    assert written.column_names == ["x", "name", "prediction", "task"]
-    assert written["x"].to_pylist() == list(range(200))
-    assert set(written["task"].to_pylist()) == {0, 1}
-
-
-@pytest.mark.versions
-def test_scoring_splits_only_what_pays_and_can_be_read_twice(spark):
-    one = numbers(spark, 1000, 1)
-    assert split_for_scoring(one, ["x"], 1e9) is not one
-    assert split_for_scoring(one, ["x"], 1e4) is one
-    for df in (
-        numbers(spark, 1000, 2),
-        one.repartition(1),
-        numbers(spark, 1000, 2).coalesce(1),
-        one.withColumn("z", F.udf(lambda x: x)("x")),
-        one.observe("rows", F.count("*")),
-        one.localCheckpoint(eager=False),
-        spark.readStream.format("rate").load().toDF("time", "x"),
-    ):
-        assert split_for_scoring(df, ["x"], math.inf) is df
-
-
-def test_cheap_scoring_of_a_wide_file_keeps_its_partitions(spark, tmp_path, monkeypatch):
-    monkeypatch.setattr("sparkdl.data.spark.parallelism.read_default_parallelism", lambda _: 32)
-    padding = pa.array([os.urandom(20_000) for _ in range(1000)])
-    pq.write_table(pa.table({"x": range(1000), "padding": padding}), tmp_path / "rows.parquet")
-    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
-    assert split_for_scoring(df, ["x"], 100) is df
 
 
 def test_deleting_shards_again_runs_no_job(spark):

@@ -19,6 +19,7 @@ from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, Words, featur
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
+from sparkdl.data.row_cost import RowCost, estimate_row_cost
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.vocabulary import UNSEEN
@@ -138,6 +139,12 @@ class Scorer:
             values = self._decoder.decode(z, self.model.loss.to_predictions(z), self.outputs).get(output)
         return values.size if isinstance(values, np.ndarray) and values.ndim > 1 else 0
 
+    @cached_property
+    def row_cost(self) -> RowCost:
+        """The estimated cost of scoring one row."""
+        operations = self.model.net.estimate_cost(self.model.in_shape).work
+        return estimate_row_cost(self.data.scoring_spec, self.data.encoders, operations)
+
     @property
     def max_rows_per_chunk(self) -> int:
         """Number of rows to score at once, so that their inputs and outputs fit the memory budget `CHUNK_BYTES`."""
@@ -193,14 +200,17 @@ class Scorer:
         (scored,) = self.score_batches([batch], split=False)
         return scored
 
-    def score_batches(self, batches: Iterable[pa.RecordBatch], split: bool = True) -> Iterator[pa.StructArray]:
+    def score_batches(
+        self, batches: Iterable[pa.RecordBatch], split: bool = True, *, start: int = 0
+    ) -> Iterator[pa.StructArray]:
         """Score record batches and yield the output columns in input order.
 
         With `split=True`, a large input batch may give several smaller results. Otherwise it gives exactly one.
+        `start` is the number of the first row in error messages.
         """
         schema = self.arrow_schema
         pending = []
-        for x, valid, rows, ends_batch in self._preprocess_in_chunks(batches):
+        for x, valid, rows, ends_batch in self._preprocess_in_chunks(batches, start):
             columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, rows, schema)
             if self.outputs.explainer is not None:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
@@ -356,7 +366,7 @@ class Scorer:
                 masks[name] &= statistics.find_unseen(x, name)
         return masks
 
-    def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[_Chunk]:
+    def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch], start: int = 0) -> Iterator[_Chunk]:
         """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time."""
         unseen = Counter[str]()
         missing = Counter[str]()
@@ -367,7 +377,7 @@ class Scorer:
             packing = self.data.match_training_column_types(resolve_column_storage(spec, batch.schema))
             check_ml_attributes(batch, self.data, spec.required_columns)
             for part, ends_batch in self._divide_batch(batch):
-                packed, valid = features_to_array(part, packing, rows)
+                packed, valid = features_to_array(part, packing, start + rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 if rows + batch.num_rows >= MIN_EMPTY_ROWS:  # spares single requests the time

@@ -22,6 +22,7 @@ from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
+from sparkdl.data.row_cost import SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.arrow_function import create_udf, has_arrow_udf
 from sparkdl.data.spark.columns import (
@@ -35,7 +36,8 @@ from sparkdl.data.spark.columns import (
 )
 from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
-from sparkdl.data.spark.parallelism import has_expensive_rows, is_long_scoring_job, split_for_scoring
+from sparkdl.data.spark.parallelism import is_long_scoring_job
+from sparkdl.data.spark.scoring_tasks import split_for_scoring
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
 from sparkdl.nn.transforms.quantize import count_quantizable_madds
@@ -51,7 +53,6 @@ RESIZED = "__sparkdl_resized_"
 VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the JVM converts to vectors
 INT8_INSTRUCTIONS = 9 / 16  # for each one of a float32 product, without VNNI
 MIN_INT8_GAIN = 1.2
-STRING_TOKENS = 8  # in the bytes that a size estimate counts as one string
 
 _int8_hints: set[str] = set()  # that this process has logged
 
@@ -91,23 +92,34 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     if scorer.model.precision == "float32" and not (has_int8 or any(encoder.is_quantized for encoder in frozen)):
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
-    cost = math.inf if has_expensive_rows(spec) else scorer.model.net.estimate_cost(scorer.model.in_shape).work
+    cost = scorer.row_cost.rename(sources)
     df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
-    # Spark pushes a filter on a plain column below it, which would run the model twice. It keeps such a filter above
-    # a generator, and still pushes filters on other columns down to the files.
     struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
-    scored = df.select("*", F.explode_outer(F.array(score(*arguments))).alias(struct))
+    scored, result = _append_once(df, score(*arguments), struct, passes_limit=cost.is_expensive and not df.isStreaming)
     columns = []
     for field in scorer.schema:
-        column = F.col(f"{struct}.{field.name}")
+        column = result[field.name]
         as_vector = field.dataType == VECTOR and not scorer.outputs.plain_types
         size = scorer.count_entries(field.name) if as_vector else 0
         metadata = {"metadata": {"ml_attr": {"num_attrs": size}}} if size else {}
         column = _convert_array_to_ml_vector(column) if as_vector else column
         columns.append(column.alias(outputs[field.name], **metadata))
-    return scored.select("*", *columns).drop(struct, *df.columns[len(inputs) :])
+    return scored.select("*", *columns).drop(*scored.columns[len(inputs) :])
+
+
+def _append_once(df: DataFrame, call: Column, name: str, *, passes_limit: bool) -> tuple[DataFrame, Column]:
+    """Append temporary columns for a UDF's `call`, and return an expression of its result that never repeats the call.
+
+    Spark pushes a filter on a plain column below it, which would run the UDF twice. It keeps such a filter above a
+    generator or a join, and still pushes filters on other columns down. Only the join lets a limit reach the UDF's
+    input, but its broadcast costs a small job.
+    """
+    if not passes_limit:
+        return df.select("*", F.explode_outer(F.array(call)).alias(name)), F.col(name)
+    zero = df.sparkSession.range(1, numPartitions=1).toDF(f"{name}_zero")
+    return df.select("*", call.alias(name)).crossJoin(F.broadcast(zero)), F.array(name)[F.col(f"{name}_zero")]
 
 
 def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple[Layer, Shape]], remedy: str) -> None:
@@ -123,7 +135,7 @@ def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple
     )
     if any(name in columns and kind == "string" for name, kind in df.dtypes):  # few texts have the maximum length
         sizes = (math.prod(spec.shape) for net, shape in networks for spec in net.declare_params(shape).values())
-        madds = min(madds, STRING_TOKENS * sum(sizes))
+        madds = min(madds, SHORT_TEXT_TOKENS * sum(sizes))
     if gain >= MIN_INT8_GAIN and hint not in _int8_hints and is_long_scoring_job(df, columns, 2 * madds):
         _int8_hints.add(hint)
         log.info("%s", hint)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -18,9 +19,13 @@ from sparkdl.data.names import match_batch
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.arrow_function import has_arrow_udf
 from sparkdl.data.spark.columns import is_case_sensitive
+from sparkdl.data.spark.parallelism import read_default_parallelism
+from sparkdl.data.spark.scoring_tasks import TEXT_WAVES
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks import OutputColumns
+
+log = logging.getLogger(__name__)
 
 
 def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., Column]:
@@ -34,6 +39,13 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
             raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
     selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
     scorer = replace(scorer, outputs=OutputColumns(**selected))
+    if scorer.row_cost.is_expensive:
+        tasks = TEXT_WAVES * read_default_parallelism(spark)
+        log.warning(
+            "A SQL function runs in the tasks of its query, which are often too few for this model. Call "
+            "repartition(%d) first, or select from a subquery with /*+ REPARTITION(%d) */. transform needs neither",
+            *(tasks, tasks),
+        )
     names = scorer.data.scoring_spec.required_columns
     case_sensitive = is_case_sensitive(spark)
     zoned = [] if has_arrow_udf() else list_columns_with_time_zone(scorer.data)

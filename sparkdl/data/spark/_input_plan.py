@@ -47,8 +47,15 @@ SHUFFLE = re.compile(r"AdaptiveSparkPlan|Exchange|Subquery")
 # Operators that handle one row at a time, in order, and those with which `read_files` orders the lines of a file.
 ROW_WISE = re.compile(
     r"Project |Filter |Relation|Range |LogicalRDD |(Local|InMemory|HiveTable)Relation |Repartition \d+, false|"
-    r"(Global|Local)Limit |Union |MapInArrow sparkdl_|(RepartitionByExpression|Sort) \[uri#"
+    r"(Global|Local)Limit |Union |Sample |MapInArrow sparkdl_|(RepartitionByExpression|Sort) \[uri#"
 )
+# Operators that decide which partition a row is in. The cross join of `transform` leaves the rows in place.
+PARTITIONER = re.compile(
+    r"Aggregate |Join (?!Cross.*rightHint=\(strategy=broadcast)|Window|Repartition(?!ByExpression \[uri#)|Rebalance|"
+    r"Sort .*, true|GlobalLimit |FlatMap\w*Groups|MapGroups|CoGroup"
+)
+# Expressions and operators whose results may change with the order in which a shuffle delivers its rows.
+VARYING = re.compile(r"\b(randn?|uuid|monotonically_increasing_id|first|last|collect_\w+)\(|Sample |Limit |EvalPython")
 FIXED_PARTITIONS = re.compile(r"(?:Repartition |RepartitionByExpression \[.*\], |Range .*splits=Some\()(\d+)")
 COMPRESSED_TEXT = re.compile(r"\.(gz|deflate|zst|lz4|snappy)$")
 
@@ -179,6 +186,31 @@ class InputPlan:
     def is_repeatable(self) -> bool:
         """Whether reading the rows twice has no side effect and gives them in the same order."""
         return all(map(ROW_WISE.match, self.operators)) and not re.search("EvalPython|JDBCRelation", self.text)
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the rows have the order of their source or of a sort, and not the arbitrary one of a shuffle."""
+        deciding = (each for each in self.operators if each.startswith("Sort ") or PARTITIONER.match(each))
+        last = next((each for each in deciding if not re.match(r"GlobalLimit |Repartition \d+, false", each)), "Sort ")
+        return last.startswith(("Sort ", "Window"))
+
+    @property
+    def may_vary(self) -> bool:
+        """Whether a repeated task may produce other rows, and not only another order."""
+        return VARYING.search(self.text) is not None
+
+    @property
+    def may_be_pruned(self) -> bool:
+        """Whether the files are so many or so partitioned that a later filter should still reach them."""
+        has_filter = any(each.startswith("Filter ") for each in self.operators)
+        is_partitioned = any(re.search(r"/\w+=[^/]*/", path) for path in self.files)
+        return self.source_bytes >= LISTED_BYTES or (is_partitioned and not has_filter)
+
+    @property
+    def chosen_partitions(self) -> int | None:
+        """The number of partitions that the query has set with `repartition` or `coalesce`, if they still hold."""
+        fixed = FIXED_PARTITIONS.match(next(filter(PARTITIONER.match, self.operators), ""))
+        return int(fixed[1]) if fixed else None
 
     @cached_property
     def _top_operator(self) -> str:

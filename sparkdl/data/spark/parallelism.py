@@ -14,8 +14,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl._counting import COUNTER
-from sparkdl._typing import Shape
-from sparkdl.data.spark._input_plan import LISTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
+from sparkdl.data.spark._input_plan import ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
 from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_name
 from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition
 from sparkdl.data.spec import DataSpec
@@ -28,7 +27,6 @@ from sparkdl.spark.session import get_default_parallelism
 PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that it could save
 SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
 DECODE_SPEEDUP = 8  # of decoding Parquet over storing cheap rows. More tasks per row group would mostly skip rows.
-LONG_SCORING_TASKS = 16  # with less work than this many tasks, a cheap model keeps the partitions of its input
 LONG_JOB_TASKS = 1000  # the work of this many tasks is worth a hint
 COUNTED_TASK_ROWS = 250  # least rows of a task that is split off to report progress
 MAX_WAVES = 20
@@ -45,7 +43,7 @@ def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int) -> int:
     plan = InputPlan(df, spec.required_columns, spec.shape)
     if slots >= PROBE_SLOTS:
         plan.probe()
-    return _round_to_tasks(plan.work, slots)
+    return round_to_tasks(plan.work, slots)
 
 
 def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -> int:
@@ -53,13 +51,13 @@ def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -
     slots = read_default_parallelism(df.sparkSession)
     plan = InputPlan(df, spec.required_columns, spec.shape)
     tasks = count_reading_tasks(df, spec, slots)
-    return max(tasks, _round_to_tasks(plan.work * _weigh_network(plan, row_operations), slots))
+    return max(tasks, round_to_tasks(plan.work * weigh_network(plan, row_operations), slots))
 
 
 def is_long_scoring_job(df: DataFrame, columns: Sequence[str], row_operations: int) -> bool:
     """Return whether Spark's size estimate of `df` suggests minutes of CPU time in a network. No job runs."""
     plan = InputPlan(df, columns)
-    return not df.isStreaming and LONG_JOB_TASKS <= plan.work * _weigh_network(plan, row_operations) < math.inf
+    return not df.isStreaming and LONG_JOB_TASKS <= plan.work * weigh_network(plan, row_operations) < math.inf
 
 
 def has_expensive_rows(spec: DataSpec) -> bool:
@@ -81,7 +79,7 @@ def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> 
     work = max(plan.work, sum(rows) * plan.row_bytes / TASK_ROW_BYTES)
     if min(work, filled) >= slots:
         return scan
-    return ParquetRowRanges.divide(scan, rows, _round_to_tasks(work, min(slots, DECODE_SPEEDUP * filled)))
+    return ParquetRowRanges.divide(scan, rows, round_to_tasks(work, min(slots, DECODE_SPEEDUP * filled)))
 
 
 def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableReader]:
@@ -89,7 +87,7 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
     names = spec.required_columns
     plan = InputPlan(df, names, spec.shape)
     slots = read_default_parallelism(df.sparkSession)
-    tasks = _round_to_tasks(plan.work, slots)
+    tasks = round_to_tasks(plan.work, slots)
     columns = [quote_name(name) for name in names]
     numbered = df.select(*columns, F.monotonically_increasing_id().alias(POSITION))
     partitions = plan.partitions
@@ -110,48 +108,19 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
     return prepare_arrow_transfer(moved, (*names, POSITION))
 
 
-def split_for_scoring(
-    df: DataFrame, columns: Sequence[str], row_operations: float, shape: Shape | None = None
-) -> DataFrame:
-    """Split `df` into more partitions if scoring them pays. The rows keep their order, and no job runs.
-
-    `row_operations` is the cost of scoring the `columns` of one row. If it is infinite, every slot pays.
-
-    Spark reads the input a second time to find the bounds of the partitions, so streams and queries that run the
-    user's code or shuffle rows are returned as they are.
-    """
-    if df.isStreaming:
-        return df
-    plan = InputPlan(df, columns, shape, pruned=False)
-    # An RDD may be the micro-batch of a stream, and a user who coalesces has chosen the number of output files.
-    is_candidate = plan.source_bytes < LISTED_BYTES and not re.search("LogicalRDD|Repartition ", plan.text)
-    if not (is_candidate and plan.is_repeatable):
-        return df
-    tasks = read_default_parallelism(df.sparkSession)
-    gain = 1
-    if row_operations < math.inf:
-        weight = _weigh_network(plan, row_operations)
-        tasks = _round_to_tasks(plan.work * weight, tasks) if plan.work < math.inf else 1
-        if weight <= SHUFFLE_GAIN:  # reading takes most of the time, and the split reads twice
-            gain = SHUFFLE_GAIN if plan.work >= LONG_SCORING_TASKS else tasks
-    if tasks <= gain or tasks <= gain * (plan.partitions or math.inf):
-        return df
-    numbered = df.select("*", F.monotonically_increasing_id().alias(POSITION))
-    return numbered.repartitionByRange(tasks, POSITION).sortWithinPartitions(POSITION).drop(POSITION)
-
-
 def _count_waves(slots: int) -> int:
     """Return how many tasks each slot runs while rows are counted, since a task reports its rows only when it ends."""
     counter = COUNTER.get()
-    return 1 if counter is None else _round_to_tasks(counter.total / (slots * COUNTED_TASK_ROWS), MAX_WAVES)
+    return 1 if counter is None else round_to_tasks(counter.total / (slots * COUNTED_TASK_ROWS), MAX_WAVES)
 
 
-def _weigh_network(plan: InputPlan, row_operations: float) -> float:
+def weigh_network(plan: InputPlan, row_operations: float) -> float:
     """Return how many times longer scoring a row takes than reading it."""
     return 1 + TASK_ROW_BYTES / plan.row_bytes * row_operations / TASK_OPERATIONS
 
 
-def _round_to_tasks(work: float, slots: int) -> int:
+def round_to_tasks(work: float, slots: int) -> int:
+    """Round `work` down to a number of tasks from 1 to `slots`."""
     return max(1, math.floor(min(work, slots)))
 
 

@@ -1,0 +1,96 @@
+"""What scoring one row costs, which decides how many tasks share the rows of a DataFrame."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.kinds.chat import Chat
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.kinds.tagged_text import TaggedText
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained import Encoder
+
+EXPENSIVE_OPERATIONS = 5e7  # about a millisecond, beside which a shuffle of the row is negligible
+TOKEN_CHARS = 4
+SHORT_TEXT_TOKENS = 8  # of the string that a size estimate assumes
+SPECIAL_TOKENS = 2
+ANSWER_TOKENS = 64  # assumed length of a generated answer
+
+
+@dataclass(frozen=True)
+class RowCost:
+    """The cost of scoring one row.
+
+    Attributes:
+        operations: Of the networks, on a row whose texts are short.
+        is_pretrained: Whether the row passes through a pretrained model.
+        decodes_image: Whether the row has an image file.
+        text_chars: The most characters that a pretrained model reads, by text column.
+        fixed_chars: The cost that does not depend on the texts, such as that of an answer, in characters.
+        draws_by_copy: Whether equal rows get different random answers, which requires them to be in one task.
+    """
+
+    operations: float
+    is_pretrained: bool = False
+    decodes_image: bool = False
+    text_chars: Mapping[str, float] = field(default_factory=dict)
+    fixed_chars: int = TOKEN_CHARS * SPECIAL_TOKENS
+    draws_by_copy: bool = False
+
+    @property
+    def is_expensive(self) -> bool:
+        """Whether scoring takes so much longer than reading that further shuffles and passes are worthwhile."""
+        return self.is_pretrained or self.operations >= EXPENSIVE_OPERATIONS
+
+    def estimate_operations(self, rows: int, chars: float) -> float:
+        """Return the operations on rows whose texts and `fixed_chars` add up to `chars` characters."""
+        short_chars = self.fixed_chars + TOKEN_CHARS * SHORT_TEXT_TOKENS
+        return self.operations * (chars / short_chars if self.text_chars else rows)
+
+    def rename(self, sources: Mapping[str, str]) -> RowCost:
+        """Return the cost with other names for the text columns. `sources` maps each old name to the new one."""
+        return replace(self, text_chars={sources[name]: chars for name, chars in self.text_chars.items()})
+
+
+def estimate_encoder_cost(column: str, encoder: Encoder) -> RowCost:
+    """Estimate the cost of embedding one value of a column."""
+    return _weigh_texts(encoder.net.estimate_cost(encoder.in_shape).work, {column: encoder})
+
+
+def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_operations: float) -> RowCost:
+    """Estimate the cost of scoring one row. `network_operations` excludes the frozen ones among the `encoders`."""
+    kinds = select_pretrained(spec.columns)
+    if not kinds:
+        return RowCost(network_operations, decodes_image=spec.image != "none")
+    frozen = [encoder for encoder in encoders.values() if encoder.weights]
+    operations = network_operations + sum(each.net.estimate_cost(each.in_shape).work for each in frozen)
+    chat = next((kind for kind in kinds.values() if isinstance(kind, Chat)), None)
+    answer_tokens = 0 if chat is None else min(chat.max_new_tokens, ANSWER_TOKENS)
+    cost = _weigh_texts(operations, encoders, answer_tokens)
+    # A tagger reads all windows of a long text.
+    limits = {name: math.inf if isinstance(kinds.get(name), TaggedText) else n for name, n in cost.text_chars.items()}
+    texts = _select_columns(limits, spec.required_columns)
+    return replace(cost, text_chars=texts, draws_by_copy=chat is not None and chat.temperature > 0)
+
+
+def _weigh_texts(operations: float, encoders: Mapping[str, Encoder], answer_tokens: int = 0) -> RowCost:
+    """Return the cost of a row for which the `encoders` take `operations` if its texts have their maximum length."""
+    if not encoders or any(encoder.modality == "image" for encoder in encoders.values()):
+        return RowCost(operations, is_pretrained=True, decodes_image=True)
+    tokens = {name: encoder.in_shape[0] for name, encoder in encoders.items()}
+    fixed_tokens = SPECIAL_TOKENS + answer_tokens
+    return RowCost(
+        operations * (fixed_tokens + SHORT_TEXT_TOKENS) / max(tokens.values()),
+        is_pretrained=True,
+        text_chars={name: TOKEN_CHARS * count for name, count in tokens.items()},
+        fixed_chars=TOKEN_CHARS * fixed_tokens,
+    )
+
+
+def _select_columns(limits: Mapping[str, float], columns: Sequence[str]) -> dict[str, float]:
+    return {name: limit for name, limit in limits.items() if name in columns}

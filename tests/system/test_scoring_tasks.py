@@ -1,0 +1,239 @@
+"""An expensive model's rows are divided by their work after any query, and each row is scored once."""
+
+import gzip
+import heapq
+import logging
+import os
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from pyspark.sql import functions as F
+
+import sparkdl
+from sparkdl.cli._output import PredictionOutputOptions
+from sparkdl.cli.predicting import write_predictions
+from sparkdl.data import DataSpec, Text
+from sparkdl.data.row_cost import RowCost
+from sparkdl.data.spark import scoring_tasks
+from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from tests.support.pretrained import GOLDEN
+from tests.support.scoring_ledger import read_ledger, record_batches
+
+ROWS = 2000
+SLOTS = 16
+TEXTS = RowCost(1e8, is_pretrained=True, text_chars={"prompt": 10_000})
+QUERIES = {
+    "scan": lambda df: df,
+    "distinct": lambda df: df.distinct(),
+    "join": lambda df: df.join(df.select("id").hint("merge"), "id"),
+    "groupBy": lambda df: df.groupBy("prompt").agg(F.min("id").alias("id")),
+    "orderBy": lambda df: df.orderBy(F.desc("id")),
+    "sample": lambda df: df.sample(0.9),
+    "udf": lambda df: df.withColumn("id", F.udf(lambda x: x, "long")("id")),
+    "limit": lambda df: df.limit(ROWS - 1),
+}
+ORDERED = ("scan", "orderBy", "sample", "udf", "limit")
+
+
+@pytest.fixture(scope="module")
+def prompts(spark, tmp_path_factory):
+    """Prompts of which the last tenth is twenty times as long."""
+    path = tmp_path_factory.mktemp("prompts") / "rows.parquet"
+    texts = [f"row {row:04} " * (20 if row >= 0.9 * ROWS else 1) for row in range(ROWS)]
+    pq.write_table(pa.table({"id": range(ROWS), "prompt": texts}), path)
+    return spark.read.parquet(str(path))
+
+
+@pytest.fixture(scope="module")
+def model():
+    return sparkdl.from_pretrained(GOLDEN / "llama", "prompt").with_generation(max_new_tokens=1)
+
+
+@pytest.fixture
+def many_slots(monkeypatch):
+    monkeypatch.setattr(scoring_tasks, "read_default_parallelism", lambda _: SLOTS)
+
+
+def checks_retries(spark):
+    return tuple(map(int, spark.version.split(".")[:2])) >= (4, 2)
+
+
+def count_jobs(spark):
+    return spark.sparkContext._jsc.sc().dagScheduler().numTotalJobs()
+
+
+def collect_tasks(df, cost=TEXTS):
+    split = split_for_scoring(df, ["prompt"], cost)
+    assert split.schema == df.schema
+    return split.withColumn("task", F.spark_partition_id()).toPandas()
+
+
+def compute_busy_share(rows):
+    """Return the share of the slots' time that is work, if each task goes to the slot that is free first."""
+    work = (rows.prompt.str.len() + TEXTS.fixed_chars).groupby(rows.task).sum()
+    ends = [0] * SLOTS
+    for chars in work:
+        heapq.heapreplace(ends, ends[0] + chars)
+    return work.sum() / SLOTS / max(ends)
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize("name", QUERIES)
+def test_tasks_have_equal_work_after_any_query(spark, prompts, many_slots, name, caplog):
+    df = QUERIES[name](prompts)
+    rows = collect_tasks(df)
+    expected = df.toPandas().id.tolist()
+    assert (rows.id.tolist() if name in ORDERED else sorted(rows.id)) == (
+        expected if name in ORDERED else sorted(expected)
+    )
+    if checks_retries(spark) or name in ("scan", "sample", "limit"):
+        assert compute_busy_share(rows) > 0.9
+    else:
+        assert rows.task.nunique() >= SLOTS or "Call repartition" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["scan", "distinct", "orderBy", "udf"])
+def test_a_large_input_gets_short_tasks(prompts, monkeypatch, name):
+    monkeypatch.setattr(scoring_tasks, "MIN_TASK_LIMIT", 0)
+    monkeypatch.setattr(scoring_tasks, "WEIGHED_BYTES", 0)
+    df = QUERIES[name](prompts.union(prompts.selectExpr(f"id + {ROWS} as id", "prompt")))
+    rows = collect_tasks(df, RowCost(1e12, is_pretrained=True))
+    assert rows.task.nunique() == 2 * scoring_tasks.MAX_WAVES
+    assert sorted(rows.id) == list(range(2 * ROWS))
+    assert name not in ORDERED or rows.id.tolist() == df.toPandas().id.tolist()
+
+
+@pytest.mark.parametrize("cost", [TEXTS, RowCost(1e8)], ids=["by-work", "ranges"])
+def test_an_input_that_is_not_deterministic_is_read_once(spark, prompts, cost):
+    kept = spark.sparkContext.accumulator(0)
+
+    def draw(_):
+        is_kept = os.urandom(1)[0] < 128
+        kept.add(is_kept)
+        return is_kept
+
+    rows = collect_tasks(prompts.where(F.udf(draw, "boolean").asNondeterministic()("id")), cost)
+    assert rows.task.nunique() > 1
+    assert len(rows) == rows.id.nunique() == kept.value
+
+
+def test_without_checked_retries_rows_are_split_by_their_features(spark, prompts, many_slots, monkeypatch, caplog):
+    monkeypatch.setattr(scoring_tasks, "RETRY_CHECK", "spark.sparkdl.absent")
+    first, second = (collect_tasks(rows.distinct()) for rows in (prompts, prompts.where("id % 3 = 0")))
+    assert first.task.nunique() == 4 * SLOTS
+    assert set(second.itertuples(index=False)) < set(first.itertuples(index=False))
+    ordered = prompts.orderBy("prompt")
+    assert split_for_scoring(ordered, ["prompt"], TEXTS) is ordered
+    assert "Call repartition(64)" in caplog.text
+
+
+def test_few_rows_stay_together_in_batches(prompts):
+    assert collect_tasks(prompts.where("id < 100")).groupby("task").size().tolist() == [50, 50]
+
+
+def test_chosen_partitions_stay_and_too_few_get_a_warning(spark, prompts, caplog):
+    for df in (prompts.repartition(3), prompts.repartition(3, "id").sortWithinPartitions("id")):
+        assert split_for_scoring(df, ["prompt"], TEXTS) is df
+    assert not caplog.text
+    stream = spark.readStream.format("rate").load().selectExpr("string(value) as prompt")
+    for df in (prompts.repartition(1), stream):
+        caplog.clear()
+        assert split_for_scoring(df, ["prompt"], TEXTS) is df
+        assert "repartition" in caplog.text
+    caplog.clear()
+    split_for_scoring(stream.repartition(2), ["prompt"], TEXTS)
+    assert not caplog.text
+
+
+def test_a_later_filter_still_prunes_a_partitioned_lake(spark, prompts, tmp_path):
+    prompts.withColumn("day", F.col("id") % 4).write.partitionBy("day").parquet(str(tmp_path / "lake"))
+    lake = spark.read.parquet(str(tmp_path / "lake"))
+    assert split_for_scoring(lake, ["prompt"], TEXTS) is lake
+    assert collect_tasks(lake.where("day < 3")).task.nunique() == 8
+
+
+def test_copies_of_a_prompt_get_answers_of_their_own(prompts, model):
+    copies = prompts.where("id < 3").crossJoin(prompts.where("id < 6").select(F.col("id").alias("n")).hint("merge"))
+    sampler = model.with_generation(temperature=5.0, max_new_tokens=6)
+    answers = sampler.transform(copies.distinct()).toPandas()
+    assert answers.groupby("prompt").prediction.nunique().tolist() == [6, 6, 6]
+
+
+@pytest.mark.versions
+def test_showing_a_few_rows_scores_a_few_rows(prompts, model, tmp_path):
+    for name, df in {"split": prompts, "chosen": prompts.repartition(2), "distinct": prompts.distinct()}.items():
+        with record_batches(tmp_path / name):
+            model.transform(df).select("prompt", "prediction").show(3)
+        assert read_ledger(tmp_path / name).rows.tolist() == [4]
+
+
+@pytest.mark.versions
+def test_filters_never_repeat_the_model(prompts, model, tmp_path):
+    filters = ["prediction = 'a'", "prediction is not null", "length(prediction) > 0 or id = 0"]
+    for number, condition in enumerate([*filters, F.udf(lambda text: len(text) > 0, "boolean")("prediction")]):
+        with record_batches(tmp_path / str(number)):
+            model.transform(prompts).where(condition).where("id < 100").collect()
+        assert read_ledger(tmp_path / str(number)).rows.sum() == 100
+
+
+def test_a_second_model_keeps_the_tasks_and_the_order(prompts, model):
+    twice = model.transform(model.transform(prompts.where("id < 300")), prediction="again").toPandas()
+    assert twice.columns.tolist() == ["id", "prompt", "prediction", "again"]
+    assert twice.id.tolist() == list(range(300))
+    assert twice.prediction.tolist() == twice.again.tolist()
+
+
+def test_only_an_expensive_sql_function_warns(spark, model, caplog):
+    caplog.set_level(logging.WARNING)
+    sparkdl.fit(np.eye(4), [0, 1, 0, 1], "mlp", epochs=1, workers=1).predict_udf()
+    assert "REPARTITION" not in caplog.text
+    model.predict_udf()
+    assert "REPARTITION(8)" in caplog.text
+
+
+def test_scoring_one_file_uses_every_slot_and_keeps_the_order(spark, tmp_path):
+    table = pa.table({"x": np.arange(40.0), "name": [f"name {row % 5}" for row in range(40)], "y": np.arange(40) % 2})
+    spec = DataSpec(("x", "name"), "y", columns={"name": Text(GOLDEN / "bert")})
+    model = sparkdl.fit(table, "mlp", spec, training={"epochs": 1}, workers=1)
+    lines = "".join(f"{row},name {row % 5}\n" for row in range(200))
+    (tmp_path / "rows.csv.gz").write_bytes(gzip.compress(f"x,name\n{lines}".encode()))
+    df = read_files(spark, tmp_path / "rows.csv.gz", info=model.data)
+    before = count_jobs(spark)
+    scored = model.transform(df, probability="").withColumn("task", F.spark_partition_id())
+    assert count_jobs(spark) == before
+    write_predictions(scored, df.columns, PredictionOutputOptions(str(tmp_path / "out.parquet"), single_file=True))
+    written = pq.read_table(tmp_path / "out.parquet")
+    assert written.column_names == ["x", "name", "prediction", "task"]
+    assert written["x"].to_pylist() == list(range(200))
+    assert set(written["task"].to_pylist()) == {0, 1}
+
+
+@pytest.mark.versions
+def test_cheap_scoring_splits_only_what_pays_and_can_be_read_twice(spark):
+    def numbers(partitions):
+        return spark.range(100_000, numPartitions=partitions).selectExpr("id * 1d as x")
+
+    one = numbers(1)
+    assert split_for_scoring(one, ["x"], RowCost(1e7)) is not one
+    assert split_for_scoring(one, ["x"], RowCost(1e4)) is one
+    for df in (
+        numbers(2),
+        one.repartition(1),
+        numbers(2).coalesce(1),
+        one.distinct(),
+        one.withColumn("z", F.udf(lambda x: x)("x")),
+        one.observe("rows", F.count("*")),
+        one.localCheckpoint(eager=False),
+        spark.readStream.format("rate").load().toDF("time", "x"),
+    ):
+        assert split_for_scoring(df, ["x"], RowCost(1e7, decodes_image=True)) is df
+
+
+def test_cheap_scoring_of_a_wide_file_keeps_its_partitions(spark, tmp_path, many_slots):
+    padding = pa.array([os.urandom(20_000) for _ in range(1000)])
+    pq.write_table(pa.table({"x": range(1000), "padding": padding}), tmp_path / "rows.parquet")
+    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
+    assert split_for_scoring(df, ["x"], RowCost(100)) is df
