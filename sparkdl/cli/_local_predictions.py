@@ -17,6 +17,7 @@ import pyarrow.parquet as pq
 from sparkdl.api.filesystem import identify
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.cli._engine import has_url, may_name_table
+from sparkdl.cli._local_scoring import score_files
 from sparkdl.cli._output import PredictionOutputOptions, select_output_columns, write_single_file
 from sparkdl.cli._text_output import format_csv, format_json_lines
 from sparkdl.data.io.arrow import to_spark_compatible_type
@@ -25,6 +26,7 @@ from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.options import detect_format
 from sparkdl.errors import DataError
 from sparkdl.lake.output.folders import list_marker_columns, require_earlier_predictions
+from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import replace_folder
 
@@ -50,8 +52,12 @@ def is_parquet_folder(path: str) -> bool:
     return location.table is None and detect_format(location.contents) == "parquet"
 
 
-def write_local_predictions(scorer: Scorer, files: FileDataset, output: PredictionOutputOptions) -> dict[str, float]:
+def write_local_predictions(
+    scorer: Scorer, files: FileDataset, output: PredictionOutputOptions, *, job: ScoringJob | None = None
+) -> dict[str, float]:
     """Score the files and write the predictions. Existing output is replaced only after the new output is complete.
+
+    With a `job`, an expensive model continues where that job stopped.
 
     Returns:
         For each categorical feature, the fraction of rows with a category that was not seen in training.
@@ -79,17 +85,9 @@ def write_local_predictions(scorer: Scorer, files: FileDataset, output: Predicti
     unseen = Counter[str]()
     sizes = []
 
-    def score_batches() -> Iterator[pa.RecordBatch]:
-        pending = []
-
-        def read_batches() -> Iterator[pa.RecordBatch]:
-            for batch in files.batches():
-                pending.append(batch)
-                yield batch
-
-        # One call for all batches numbers invalid rows from the start of the data.
-        for scored in scorer.score_batches(read_batches(), split=False):
-            read = dict(zip(files.schema.names, pending.pop().columns, strict=True))
+    def build_batches(results: Iterable[tuple[pa.RecordBatch, pa.StructArray]]) -> Iterator[pa.RecordBatch]:
+        for batch, scored in results:
+            read = dict(zip(files.schema.names, batch.columns, strict=True))
             columns = {name: read[source] for name, source in copies.items()}
             columns |= {name: scored.field(key) for key, name in added.items()}
             unseen.update(scored.field("unseen").flatten().to_pylist())
@@ -100,7 +98,8 @@ def write_local_predictions(scorer: Scorer, files: FileDataset, output: Predicti
                     in_nanoseconds.remove(name)
             yield pa.record_batch([_cast(columns[field.name], field.type) for field in schema], schema=schema)
 
-    _replace_output(schema, score_batches(), output)
+    with score_files(scorer, files, job, output.path) as results:
+        _replace_output(schema, build_batches(results), output)
     return {name: count / sum(sizes) for name, count in unseen.items()}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -29,6 +29,9 @@ from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.lake.output.partitions import overwrite_partitions
+from sparkdl.lake.output.tables import TableOutput
+from sparkdl.spark.jobs import is_connect_session
+from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.storage.folders import replace_folder
 from sparkdl.tasks.registry import get_task
 
@@ -67,6 +70,7 @@ def write_predictions(
     *,
     input_rows: DataFrame | None = None,
     in_place: bool = False,
+    compute: Callable[[], DataFrame] | None = None,
 ) -> None:
     """Write predictions. Existing output is replaced only after the new output is complete.
 
@@ -78,33 +82,37 @@ def write_predictions(
         output: Destination and format.
         input_rows: The rows before scoring. They save a second pass of the model when table partitions are replaced.
         in_place: Whether `scored` has all current rows of the output table, which may then be replaced.
+        compute: Returns the rows of `scored`. It is called once the output has been checked, and may take long.
 
     Raises:
         ConfigError: If the output exists and may not be replaced, or a partition column is not part of the output.
     """
-    table = output._find_table(scored.sparkSession)
+    if output.format.lower() in FILES:
+        output = replace(output, format=output.format.lower())
+    table = _check_output(scored, inputs, output, in_place)
+    rows = scored
+    if compute is not None:
+        rows = compute()
+        table = _check_output(scored, inputs, output, in_place)  # another job may have written there meanwhile
     names = select_output_columns(scored.columns, inputs, output)
-    markers = list_marker_columns(scored.columns, inputs)
-    keeps_input = {*inputs} <= {*names}
     if table is None:
-        if output.format.lower() in FILES:
-            output = replace(output, format=output.format.lower())
-        _write_files(scored, names, markers, keeps_input, output)
-        return
-    if not (in_place and keeps_input):
-        table.require_earlier_predictions(markers)
-    table.write(scored.select(*map(quote_column, names)), output.partition_by, input_rows)
+        _write_files(rows, names, output, is_resumable=compute is not None)
+    else:
+        table.write(rows.select(*map(quote_column, names)), output.partition_by, input_rows)
 
 
-def _write_files(
-    scored: DataFrame,
-    names: Sequence[str],
-    markers: Collection[str],
-    keeps_input: bool,
-    output: PredictionOutputOptions,
-) -> None:
-    """Write plain files, or hand the rows to the connector of another format than Delta and Iceberg."""
+def _check_output(
+    scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions, in_place: bool
+) -> TableOutput | None:
+    """Raise ConfigError unless the predictions may be written to the output. Return the output if it is a table."""
     spark = scored.sparkSession
+    table = output._find_table(spark)
+    markers = list_marker_columns(scored.columns, inputs)
+    keeps_input = {*inputs} <= {*select_output_columns(scored.columns, inputs, output)}
+    if table is not None:
+        if not (in_place and keeps_input):
+            table.require_earlier_predictions(markers)
+        return table
     options = {name.lower(): str(value).lower() for name, value in output.options.items()}
     spark_options = {name: value for name, value in output.options.items() if name.lower() != "escapeformulas"}
     check_file_options(spark, output.format, spark_options, writing=True)
@@ -119,17 +127,28 @@ def _write_files(
         require_earlier_predictions(
             location, scored, markers, output.partition_by, has_header=has_header, keeps_input=keeps_input
         )
+    return None
+
+
+def _write_files(
+    scored: DataFrame, names: Sequence[str], output: PredictionOutputOptions, *, is_resumable: bool
+) -> None:
+    """Write plain files, or hand the rows to the connector of another format than Delta and Iceberg."""
+    spark = scored.sparkSession
     writer = _create_dataframe_writer(scored, names, output)
     files = resolve_filesystem(output.path)
     path = anchor_local_path(to_spark_url(output.path, spark), spark)
+    # A killed job must leave nothing at the path, or the same command would be refused.
+    needs_draft = is_resumable and not is_connect_session(spark) and path.partition("://")[0] not in OBJECT_SCHEMES
     with translate_spark_errors():
+        exists = output.format in FILES and files.exists(path)
         if output.single_file:
             write_single_file(lambda draft: writer.option("maxRecordsPerFile", 0).save(draft), files, path)
         elif output.format not in FILES:
             writer.mode("overwrite" if output.overwrite else "error").save(path)
-        elif not files.exists(path):
+        elif not (exists or needs_draft):
             writer.save(path)
-        elif output.partition_by:
+        elif exists and output.partition_by:
             overwrite_partitions(lambda: writer, files, path, len(output.partition_by))
         else:
             with replace_folder(files, path) as draft:

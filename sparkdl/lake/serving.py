@@ -7,6 +7,7 @@ import os
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, Literal
 
 from pyspark.sql import Column, DataFrame, DataFrameWriter, Observation, SparkSession
@@ -28,6 +29,8 @@ from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.output.copies import CopiedColumns
 from sparkdl.lake.output.folders import require_earlier_predictions
 from sparkdl.lake.output.partitions import overwrite_partitions
+from sparkdl.lake.output.progress import ScoringJob
+from sparkdl.lake.output.resuming import ResumableScoring
 from sparkdl.lake.output.tables import TableOutput, find_table_output
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
@@ -129,7 +132,8 @@ def score_partition(
 ) -> tuple[str, int | None]:
     """Predict one partition of the input table, such as one day, with the production model and write the results.
 
-    The same partition of the output is overwritten, so repeating a call is safe. A forecaster or a recommender reads
+    The same partition of the output is overwritten, so repeating a call is safe. With an expensive model, the repeated
+    call scores only the rows that the first did not finish. A forecaster or a recommender reads
     the partitions up to `as_of` as its histories, except the quarantined ones and those that its run excluded. Its
     results become the partition `as_of`. If they have a column with the name of the partition column, such as a
     forecast's date, the output is partitioned by "as_of".
@@ -186,17 +190,26 @@ def score_partition(
         if table is not None and table.prefers_deltalake() and delta.is_up_to_date():
             return version, None
         features = source.read(manifest, needed)
-        scored = _predict_with_version_column(features, version, model, score_options)
+        score = partial(_predict_with_version_column, version=version, model=model, options=score_options)
+        scored = score(features)
         if column not in scored.columns:  # the results have other rows than the input
             partition = source.read(manifest, [value]).select(quote_column(config.partition).alias(column))
             scored = features = scored.crossJoin(F.broadcast(partition.limit(1)))
-        scored = copies.select(scored)
-        copies.warn_about_changes(scored, (), ())
+        copies.warn_about_changes(copies.select(scored), (), ())
         if table is None:
-            rows = _write_parquet(scored, str(out), column, value, options or {}, task.result_column)
+            check_file_options(spark, "parquet", options or {}, writing=True)
+            require_earlier_predictions(locate(spark, str(out)), scored, [task.result_column], [column], value=value)
         else:
             table.require_earlier_predictions([task.result_column])
-            rows = _write_table(scored, features, table, delta)
+        source_name = f"{config.path or config.table} {value}"
+        choices = (version, served.int8, served.tolerant, served._options)
+        job = ScoringJob(source_name, served.registry.version(version).model_path, choices)
+        with ResumableScoring(job, model._scorer, score, str(out), table, options or {}) as scoring:
+            scored = copies.select(scored if task.reads_histories else scoring.run(features, scored))
+            if table is None:
+                rows = _write_parquet(scored, str(out), column, options or {})
+            else:
+                rows = _write_table(scored, features, table, delta)
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
@@ -319,13 +332,9 @@ def _convert_partition_column(field: StructField, table: TableOutput) -> Column:
     return column
 
 
-def _write_parquet(
-    scored: DataFrame, path: str, partition: str, value: str, options: Mapping[str, str], marker: str
-) -> int:
+def _write_parquet(scored: DataFrame, path: str, partition: str, options: Mapping[str, str]) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
-    check_file_options(scored.sparkSession, "parquet", options, writing=True)
     location = locate(scored.sparkSession, path)
-    require_earlier_predictions(location, scored, [marker], [partition], value=value)
     observations = []
 
     def create_writer() -> DataFrameWriter:

@@ -25,6 +25,7 @@ import sparkdl
 from sparkdl import nn, optim, tuning
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.spark.connect import jobs
+from sparkdl.cli.commands import predict
 from sparkdl.comm import TransportOptions
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import write_shards
@@ -34,6 +35,8 @@ from sparkdl.strategies import STRATEGIES, AllReduce, ModelAveraging, ParameterS
 from sparkdl.train import Callback
 from tests.support.cancellation import check_fit_is_cancelled
 from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
+from tests.support.pretrained import GOLDEN
+from tests.support.scoring_ledger import read_ledger, record_batches
 from tests.support.waits import BusySlots
 
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
@@ -145,6 +148,23 @@ def cancel_fits(spark: SparkSession) -> list[str]:
     return messages
 
 
+def score_prompts(spark: SparkSession, folder: Path) -> dict[str, Any]:
+    """Score prompts after a shuffle, and then in a `predict` job that stops and is repeated."""
+    model = sparkdl.from_pretrained(GOLDEN / "llama", "prompt").with_generation(max_new_tokens=1)
+    model.save(str(folder / "llama"))
+    spark.range(640).selectExpr("concat('row ', id) as prompt").write.parquet(str(folder / "prompts"))
+    prompts = spark.read.parquet(str(folder / "prompts"))
+    with record_batches(folder / "shuffled.csv"):
+        model.transform(prompts.distinct()).collect()
+    arguments = predict.parse_args([str(folder / name) for name in ("llama", "prompts", "answers")])
+    with record_batches(folder / "job.csv", fail_after=500):
+        message = message_of(lambda: predict.run(arguments))
+    with record_batches(folder / "job.csv"):
+        predict.run(arguments)
+    tasks = read_ledger(folder / "shuffled.csv").task.nunique()
+    return {"tasks": tasks, "message": message, "rows": int(read_ledger(folder / "job.csv").rows.sum())}
+
+
 def message_of(act: Callable[[], Any]) -> str:
     """Return the type and message of the exception that `act` raises."""
     try:
@@ -180,6 +200,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
     check_statistics_are_merged_on_the_executors(spark)
+    results["prompts"] = score_prompts(spark, folder)
     results["cancelled"] = cancel_fits(spark)
     results["regroup"] = regroup(spark, folder)
     with BusySlots(spark, "count the task slots") as busy:

@@ -61,6 +61,14 @@ def test_scoring_and_evaluation_agree(results: dict[str, Any]) -> None:
     assert results["importance"] == 64
 
 
+def test_an_expensive_model_gets_short_tasks_and_its_job_continues(folder: Path, results: dict[str, Any]) -> None:
+    assert results["prompts"]["tasks"] == 8
+    assert "the job is stopped" in results["prompts"]["message"]
+    assert 640 <= results["prompts"]["rows"] < 720
+    assert pq.read_table(folder / "answers").num_rows == 640
+    assert not list(folder.glob(".answers.scoring-*"))
+
+
 def test_large_network_is_sent_as_an_artifact(folder: Path, results: dict[str, Any]) -> None:
     assert (folder / "model" / "weights.safetensors").stat().st_size > 4 << 20
     assert results["loaded"] == pytest.approx(results["wide"] / ROWS)

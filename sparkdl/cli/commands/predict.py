@@ -3,6 +3,8 @@
   sparkdl predict model new.csv predictions.csv
   sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] [--lake-option KEY=VALUE] OUT
 
+With an expensive model, such as a pretrained one, repeating the command continues a job that was stopped.
+
 A forecaster writes one row per series and future step instead, and a recommender --top-k items per user.
 
 The second form scores one lake partition with the production model and replaces that partition in OUT. A
@@ -46,11 +48,12 @@ from sparkdl.data.io.options import merge_options
 from sparkdl.data.io.unpacking import NOT_ON_SPARK
 from sparkdl.data.tables.options import SELECTORS
 from sparkdl.errors import ConfigError
+from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.storage.filesystems import is_within
 from sparkdl.tasks import OutputColumns
 
 if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
+    from pyspark.sql import DataFrame, SparkSession
 
 log = logging.getLogger(__name__)
 
@@ -230,7 +233,14 @@ def _score_without_spark(
     if files is None:
         return None
     files.require_columns(model.data.scoring_spec.required_columns, args.data)
-    return write_local_predictions(_create_scorer(args, model, files.schema.names, is_table=False), files, output)
+    scorer = _create_scorer(args, model, files.schema.names, is_table=False)
+    return write_local_predictions(scorer, files, output, job=_describe_job(args, scorer))
+
+
+def _describe_job(args: argparse.Namespace, scorer: Scorer) -> ScoringJob:
+    options = (args.int8, args.skip_invalid, args.embeddings, args.top_k, args.target, args.baseline)
+    columns = [scorer.outputs.get_column_name(key) for key in scorer.arrow_schema.names]
+    return ScoringJob(args.data, args.model, (*options, *scorer.arrow_schema.names, *columns))
 
 
 def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: SparkSession) -> dict[str, float]:
@@ -238,6 +248,7 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
     from sparkdl.cli.predicting import read_with_training_schema, write_predictions
     from sparkdl.data.spark.image_files import CONTENT_KEY
     from sparkdl.lake.output.copies import CopiedColumns
+    from sparkdl.lake.output.resuming import ResumableScoring
 
     output = _choose_output(args, spark)
     in_place = _is_in_place(args, spark)
@@ -245,17 +256,29 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
     is_table = table is not None or output.format.lower() not in FILES
     copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
     rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=copies.target)
-    scored = transform(rows, _create_scorer(args, model, rows.columns, is_table=is_table)).drop(UNSEEN_COLUMN)
+    scorer = _create_scorer(args, model, rows.columns, is_table=is_table)
+
+    def score(part: DataFrame) -> DataFrame:
+        return transform(part, scorer).drop(UNSEEN_COLUMN)
+
+    scored = score(rows)
     unseen = model.measure_unseen_categories(rows)
     inputs = list(map_copied_columns(rows.columns))
     if output.keep is None:  # the paths identify the images of a folder
         images = {field.name for field in rows.schema if CONTENT_KEY in field.metadata}
         output = replace(output, keep=[name for name in inputs if name not in images])
-    scored = copies.select(scored)
-    rows = copies.select(rows)
-    copies.warn_about_changes(scored, output.keep or (), inputs)
-    copies.warn_about_empty_partition_values(rows)
-    write_predictions(scored, inputs, output, input_rows=rows, in_place=in_place)
+    copied = copies.select(rows)
+    copies.warn_about_changes(copies.select(scored), output.keep or (), inputs)
+    copies.warn_about_empty_partition_values(copied)
+    with ResumableScoring(_describe_job(args, scorer), scorer, score, output.path, table, output.options) as scoring:
+        write_predictions(
+            copies.select(scored),
+            inputs,
+            output,
+            input_rows=copied,
+            in_place=in_place,
+            compute=(lambda: copies.select(scoring.run(rows, scored))) if scorer.row_cost.is_expensive else None,
+        )
     return unseen
 
 

@@ -1,0 +1,114 @@
+"""Scoring of local files without Spark, which continues where a stopped job ended.
+
+An expensive model scores the rows in parts, and stores each part's predictions under a hash of its features.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import logging
+import os
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+
+import pyarrow as pa
+
+from sparkdl._counting import COUNTER, RowCounter, show_count, use_value
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.files import FileDataset
+from sparkdl.data.names import select_sources
+from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_of_no_progress
+from sparkdl.storage.files import LocalFiles
+
+log = logging.getLogger(__name__)
+
+MAX_PART_ROWS = 1024
+
+Results = Generator[tuple[pa.RecordBatch, pa.StructArray], None, None]  # input batches with their predictions
+
+
+@contextmanager
+def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, output: str) -> Iterator[Results]:
+    """Yield the results for all rows of `files`. The job's progress is deleted if the block ends without an error."""
+    rows = sum(batch.num_rows for batch in files.batches()) if job and scorer.row_cost.is_expensive else 0
+    progress = _open_progress(job, output) if job and rows >= MIN_ROWS else None
+    if progress is None:
+        yield _score_batches(scorer, files.batches())
+        return
+    size = min(max(rows // LEAST_PARTS, PART_ROWS), MAX_PART_ROWS)
+    parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
+    with closing(_continue_scoring(scorer, parts, rows, progress)) as results:
+        yield results
+    progress.delete()
+
+
+def _open_progress(job: ScoringJob, output: str) -> Progress | None:
+    try:
+        progress = job.open_progress(LocalFiles(), os.path.abspath(output))
+        progress.files.mkdirs(progress.folder)
+    except OSError as error:
+        warn_of_no_progress(output, error)
+        return None
+    return progress
+
+
+def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int = 0) -> Results:
+    """Score the batches in one call, which numbers invalid rows from `start` and gives each warning once."""
+    pending = []
+
+    def remember_batches() -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            pending.append(batch)
+            yield batch
+
+    for scored in scorer.score_batches(remember_batches(), split=False, start=start):
+        yield pending.pop(), scored
+
+
+def _continue_scoring(scorer: Scorer, parts: Iterator[pa.RecordBatch], rows: int, progress: Progress) -> Results:
+    """Yield the stored results up to the first part that has none, and then score and store the other parts."""
+    done = 0
+    for part in parts:
+        if (stored := _read_predictions(progress, _name_file(scorer, progress, part, done))) is None:
+            parts = itertools.chain([part], parts)
+            break
+        yield part, stored
+        done += part.num_rows
+    if done:
+        log.warning("Continuing a stopped job: %s rows are left to score", f"{rows - done:,}")
+    counter = RowCounter("scoring", rows - done)
+    # A frozen encoder would count the rows too.
+    with show_count(counter, uses_stderr=True), use_value(COUNTER, RowCounter("", 0)):
+        for part, scored in _score_batches(scorer, parts, done):
+            stream = _serialize(pa.RecordBatch.from_struct_array(scored))
+            progress.files.write_bytes(_name_file(scorer, progress, part, done), stream)
+            counter.tally.add(part.num_rows)
+            done += part.num_rows
+            yield part, scored
+
+
+def _name_file(scorer: Scorer, progress: Progress, part: pa.RecordBatch, start: int) -> str:
+    """Return the path of the predictions for the rows from `start` on."""
+    features = part.select(select_sources(part.schema.names, scorer.data.scoring_spec.required_columns))
+    digest = hashlib.sha256(_serialize(features))
+    texts = [column for column in features.columns if is_text(column.type)] if scorer.row_cost.decodes_image else []
+    for path in itertools.chain.from_iterable(column.to_pylist() for column in texts):
+        with suppress(OSError, TypeError, ValueError):  # the value is not the path of an image
+            status = os.stat(path)
+            digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
+    return os.path.join(progress.folder, f"_{start}-{digest.hexdigest()}.arrows")  # Spark's readers skip such names
+
+
+def _read_predictions(progress: Progress, path: str) -> pa.StructArray | None:
+    with suppress(OSError, pa.ArrowException):
+        return pa.ipc.open_stream(progress.files.read_bytes(path)).read_next_batch().to_struct_array()
+    return None
+
+
+def _serialize(batch: pa.RecordBatch) -> bytes:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema) as writer:
+        writer.write_batch(batch)
+    return bytes(sink.getvalue())

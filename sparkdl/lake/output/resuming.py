@@ -1,0 +1,200 @@
+"""Scoring on Spark that continues where a stopped job ended.
+
+Short tasks write their predictions to the job's progress folder, with a hash of each row's features as the key. A
+repeated job scores only the rows whose key is missing, so a changed row is scored again, whatever the order and the
+files of the input. A join then adds the predictions to the input, and the output's own writer publishes the result.
+"""
+
+from __future__ import annotations
+
+import logging
+import posixpath
+import re
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from pyspark.sql import DataFrame, SparkSession, Window
+from pyspark.sql import functions as F
+
+from sparkdl._counting import RowCounter, show_count
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.backends.spark.errors import translate_spark_errors
+from sparkdl.data.names import select_sources
+from sparkdl.data.row_cost import RowCost
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.location import escape_glob, locate, to_url
+from sparkdl.data.spark.parallelism import TASK_OPERATIONS, read_default_parallelism
+from sparkdl.data.spark.scoring_tasks import TASK_S, weigh_rows
+from sparkdl.data.spark.tables import describe_table
+from sparkdl.data.tables.opening import open_storage_from_options
+from sparkdl.errors import SparkdlError
+from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_of_no_progress
+from sparkdl.lake.output.tables import TableOutput
+from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, summarize_error
+from sparkdl.storage.files import list_folder
+
+log = logging.getLogger(__name__)
+
+MAX_TASKS = 20_000
+KEY = "__sparkdl_key"
+COPY = "__sparkdl_copy"
+ORDER = "__sparkdl_order"
+FOUND = "__sparkdl_found"
+# With this version, a task moves its file into place when it ends, instead of when the job ends.
+TASK_COMMITS = {"mapreduce.fileoutputcommitter.algorithm.version": "2"}
+EXACT_TIMES = {
+    "timestampFormat": "yyyy-MM-dd HH:mm:ss.SSSSSSXXXXX",
+    "timestampNTZFormat": "yyyy-MM-dd HH:mm:ss.SSSSSS",
+}
+FOLDER_ERRORS: tuple[type[Exception], ...] = (OSError, SparkdlError, *SPARK_ERRORS)
+CHANGED_INPUT = "The input changed while it was scored. Repeat the command, which scores only the changed rows."
+
+
+@dataclass
+class ResumableScoring:
+    """Scores rows for one output, and keeps the predictions of an expensive model until that output is written.
+
+    Attributes:
+        job: The identity of the job.
+        scorer: The model, of which the cost and the feature columns are used.
+        score: Appends the prediction columns to rows.
+        output: The path or the name of the output.
+        table: The output as a table, if it is one.
+        options: Options of the output's writer.
+    """
+
+    job: ScoringJob
+    scorer: Scorer
+    score: Callable[[DataFrame], DataFrame]
+    output: str
+    table: TableOutput | None
+    options: Mapping[str, Any]
+    _progress: Progress | None = None
+
+    def __enter__(self) -> ResumableScoring:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._progress is not None and error is None:
+            self._progress.delete()
+
+    def run(self, rows: DataFrame, scored: DataFrame) -> DataFrame:
+        """Return the rows of `scored`, which is `score(rows)`. An expensive model runs now, on the missing rows."""
+        cost = self.scorer.row_cost
+        if not cost.is_expensive:
+            return scored
+        spark = rows.sparkSession
+        features = select_sources(rows.columns, self.scorer.data.scoring_spec.required_columns)
+        with translate_spark_errors():
+            tasks = _count_tasks(rows, cost)
+        if not tasks:
+            return scored
+        keyed = _add_keys(rows, features, cost)
+        outputs = [quote_column(name) for name in scored.columns if name not in rows.columns]
+        empty = scored.select(F.lit(b"").alias(KEY), F.lit(0).alias(COPY), *outputs).limit(0)
+        self._progress = progress = self._open_progress(empty)
+        if progress is None:
+            return scored
+
+        def read_finished() -> DataFrame:
+            reader = spark.read.schema(empty.schema).options(recursiveFileLookup=True, ignoreCorruptFiles=True)
+            return reader.parquet(escape_glob(to_url(spark, progress.folder)))
+
+        with translate_spark_errors():
+            distinct = keyed.select(KEY, COPY, *map(quote_column, features)).dropDuplicates([KEY, COPY])
+            missing = distinct.join(read_finished(), [KEY, COPY], "left_anti")
+            # Each task has the same rows in the same order as without a stop, so even the rounding is the same.
+            ordered = missing.repartition(tasks, KEY).sortWithinPartitions(KEY, COPY)
+            with _count_progress(progress, missing, tasks) as folder:
+                writer = self.score(ordered).select(KEY, COPY, *outputs).write
+                writer.options(**TASK_COMMITS).parquet(to_url(spark, folder))
+            finished = read_finished().dropDuplicates([KEY, COPY]).withColumn(FOUND, F.lit(True))
+        joined = keyed.join(finished, [KEY, COPY], "left")
+        complete = joined.where(F.assert_true(F.col(FOUND).isNotNull(), CHANGED_INPUT).isNull())
+        return complete.orderBy(ORDER).select(*map(quote_column, scored.columns))
+
+    def _open_progress(self, empty: DataFrame) -> Progress | None:
+        """Create the progress folder, or warn and return None unless both Spark and this process can use it."""
+        spark = empty.sparkSession
+        try:
+            location = locate(spark, self._find_output_folder(spark))
+            progress = self.job.open_progress(location.files, location.path)
+            if not location.files.exists(progress.folder):
+                empty.write.parquet(to_url(spark, progress.folder))
+            if not location.files.exists(progress.folder):
+                raise OSError("this process cannot see the files that Spark writes")
+        except FOLDER_ERRORS as error:
+            if (cancellation := find_cancellation(error)) is not None:
+                raise cancellation from error
+            warn_of_no_progress(self.output, summarize_error(error))
+            return None
+        return progress
+
+    def _find_output_folder(self, spark: SparkSession) -> str:
+        """Return the output's path. That of a table which does not exist yet is in the folder of its namespace."""
+        if self.table is None or not isinstance(name := self.table.target, str):
+            if open_storage_from_options(self.output, self.options) is not None:
+                raise OSError("only the table's writer has the storage settings")
+            return self.output
+        namespace, _, own = name.rpartition(".")
+        if self.table.exists():
+            folder = describe_table(spark, name, "Location")
+        else:
+            parent = spark.catalog.getDatabase(namespace).locationUri
+            folder = parent and posixpath.join(parent, own.strip("`"))
+        if not folder:
+            raise OSError("the catalog names no location")
+        return folder
+
+
+def _count_tasks(rows: DataFrame, cost: RowCost) -> int:
+    """Measure the work in a job, and return the number of tasks, or 0 if the job is too short to keep progress."""
+    sources = {name: (select_sources(rows.columns, [name]) or [name])[0] for name in cost.text_chars}
+    count, chars = rows.agg(F.count("*"), F.sum(weigh_rows(cost.rename(sources)))).collect()[0]
+    if count < MIN_ROWS:
+        return 0
+    slots = read_default_parallelism(rows.sparkSession)
+    seconds = cost.estimate_operations(count, chars) / TASK_OPERATIONS
+    wanted: float = min(max(LEAST_PARTS * slots, seconds / TASK_S), count / PART_ROWS, MAX_TASKS)
+    return slots * max(1, round(wanted / slots))
+
+
+def _add_keys(rows: DataFrame, features: Sequence[str], cost: RowCost) -> DataFrame:
+    """Add each row's position and key. Equal rows share a key, unless each copy gets a random answer of its own."""
+    content = F.to_json(F.struct(*map(quote_column, features)), EXACT_TIMES)
+    keyed = rows.select("*", F.monotonically_increasing_id().alias(ORDER), F.unhex(F.sha2(content, 256)).alias(KEY))
+    copy = F.row_number().over(Window.partitionBy(KEY).orderBy(ORDER)) if cost.draws_by_copy else F.lit(0)
+    return keyed.withColumn(COPY, copy)
+
+
+@dataclass(frozen=True)
+class _FinishedRows:
+    """The rows of the tasks whose files are in a `folder`. Unlike an accumulator, this works over Spark Connect."""
+
+    progress: Progress
+    folder: str
+    rows_by_task: Mapping[int, int]
+
+    @property
+    def value(self) -> int:
+        with suppress(OSError):
+            matches = (re.match(r"part-(\d+)", name) for name in list_folder(self.progress.files, self.folder))
+            return sum(self.rows_by_task.get(task, 0) for task in {int(match[1]) for match in matches if match})
+        return 0
+
+
+@contextmanager
+def _count_progress(progress: Progress, missing: DataFrame, tasks: int) -> Iterator[str]:
+    """Yield a new folder for the predictions of the `missing` rows, and report how many of them are done."""
+    counts = missing.groupBy(F.pmod(F.hash(KEY), F.lit(tasks))).count().collect()
+    rows_by_task = {row[0]: row[1] for row in counts}
+    total = sum(rows_by_task.values())
+    if any(name.startswith("run-") for name in list_folder(progress.files, progress.folder)):
+        log.warning("Continuing a stopped job: %s distinct rows are left to score", f"{total:,}")
+    folder = posixpath.join(progress.folder, f"run-{secrets.token_hex(4)}")
+    counter = RowCounter("scoring", total, tally=_FinishedRows(progress, folder, rows_by_task))
+    with show_count(counter, uses_stderr=True):
+        yield folder

@@ -1,0 +1,229 @@
+"""A `predict` job with an expensive model continues where it stopped, and publishes only a whole result."""
+
+import os
+import re
+import shutil
+
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from pyspark.sql import functions as F
+
+import sparkdl
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.cli.commands import predict
+from sparkdl.config import from_dict
+from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.lake import Registry, ServedModel, retrain, score_partition
+from sparkdl.lake.output import resuming
+from tests.support.pretrained import GOLDEN
+from tests.support.scoring_ledger import read_ledger, record_batches
+from tests.support.task_cases import ENCODER, make_tagged_words
+
+pytestmark = pytest.mark.long
+
+ROWS = 1280
+STOP = int(0.85 * ROWS)
+REVIEWS = pd.DataFrame({"id": range(ROWS), "text": [f"my card {row} " + "fee " * (row % 7) for row in range(ROWS)]})
+
+
+def fit(seed):
+    rows = REVIEWS[:32].assign(y=["a", "b"] * 16)
+    training = {"epochs": 1, "seed": seed}
+    return sparkdl.fit(rows, ENCODER["encoder"], label="y", features=["text"], training=training, workers=1)
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    path = tmp_path_factory.mktemp("saved") / "model"
+    fit(0).save(path)
+    return path
+
+
+@pytest.fixture
+def folder(saved, tmp_path):
+    """A folder with a model and an input."""
+    shutil.copytree(saved, tmp_path / "job" / "model")
+    REVIEWS.to_parquet(tmp_path / "job" / "in.parquet")
+    return tmp_path / "job"
+
+
+def run(folder, out, *options):
+    predict.run(predict.parse_args([str(folder / "model"), str(folder / "in.parquet"), str(folder / out), *options]))
+
+
+def list_hidden(folder):
+    return [name for name in os.listdir(folder) if ".scoring-" in name]
+
+
+@pytest.fixture(params=["spark", "local"])
+def count_rows(request, tmp_path, monkeypatch):
+    """A function that runs a job, which fails after `stop` rows if given, and returns the number of scored rows."""
+    if request.param == "spark":
+        request.getfixturevalue("spark")
+        return lambda job, stop=None: count_spark_rows(tmp_path, job, stop)
+    monkeypatch.setattr(predict, "is_spark_requested", lambda _: False)
+    compute = Scorer._compute_outputs
+
+    def count(job, stop=None):
+        rows = []
+
+        def record(scorer, x):
+            if stop is not None and sum(rows) >= stop:
+                raise SparkdlError("the job is stopped")
+            rows.append(len(x))
+            return compute(scorer, x)
+
+        monkeypatch.setattr(Scorer, "_compute_outputs", record)
+        finish(job, stop)
+        return sum(rows)
+
+    return count
+
+
+def finish(job, stop):
+    if stop is None:
+        job()
+        return
+    with pytest.raises(SparkdlError, match="the job is stopped"):
+        job()
+
+
+def count_spark_rows(tmp_path, job, stop=None):
+    ledger = tmp_path / f"ledger-{len(os.listdir(tmp_path))}"
+    with record_batches(ledger, fail_after=stop):
+        finish(job, stop)
+    return read_ledger(ledger).rows.sum()
+
+
+@pytest.mark.versions
+def test_a_stopped_job_continues_and_gives_the_same_output(folder, count_rows, caplog):
+    assert count_rows(lambda: run(folder, "whole.csv")) == ROWS
+    first = count_rows(lambda: run(folder, "out.csv"), STOP)
+    assert not (folder / "out.csv").exists()
+    second = count_rows(lambda: run(folder, "out.csv"))
+    assert ROWS <= first + second <= 1.1 * ROWS
+    assert f"{second} " in re.search("Continuing a stopped job: .*", caplog.text)[0]
+    assert (folder / "out.csv").read_bytes() == (folder / "whole.csv").read_bytes()
+    assert not list_hidden(folder)
+    written = pd.read_csv(folder / "out.csv")
+    assert written[["id", "text"]].equals(REVIEWS)
+    expected = sparkdl.load(folder / "model").predict(REVIEWS).max(axis=1)
+    assert written.prediction_probability.to_numpy() == pytest.approx(expected, abs=1e-5)
+
+
+def test_changed_rows_are_scored_again(folder, count_rows):
+    count_rows(lambda: run(folder, "out"), STOP)
+    changed = REVIEWS.assign(text=REVIEWS.text.where(REVIEWS.id % 4 > 0, "refund " + REVIEWS.text), id=-REVIEWS.id)
+    changed.to_parquet(folder / "in.parquet")
+    assert count_rows(lambda: run(folder, "out")) >= ROWS / 4
+    written = pd.read_parquet(folder / "out")
+    assert written[["id", "text"]].equals(changed)
+    expected = sparkdl.load(folder / "model").predict(changed).max(axis=1)
+    assert written.prediction_probability.to_numpy() == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize("change", ["model", "option"])
+def test_another_model_or_option_starts_again(folder, count_rows, caplog, change):
+    count_rows(lambda: run(folder, "out"), ROWS // 4)
+    if change == "model":
+        fit(1).save(folder / "model", overwrite=True)
+    assert count_rows(lambda: run(folder, "out", *["--int8"] * (change == "option"))) == ROWS
+    assert "all rows are scored again" in caplog.text
+    assert not list_hidden(folder)
+
+
+@pytest.mark.parametrize("options", [["--partition-by", "day"], ["--output-format", "delta"]], ids=["days", "delta"])
+def test_earlier_predictions_stay_until_the_job_is_complete(spark, folder, tmp_path, options):
+    def read():
+        if "delta" in options:
+            return pq.read_table(pytest.importorskip("deltalake").DeltaTable(folder / "out").file_uris()).to_pandas()
+        return pd.read_parquet(folder / "out")
+
+    REVIEWS[:10].assign(day=0).to_parquet(folder / "in.parquet")
+    run(folder, "out", *options)
+    REVIEWS.assign(day=REVIEWS.id % 2).to_parquet(folder / "in.parquet")
+    first = count_spark_rows(tmp_path, lambda: run(folder, "out", "--overwrite", *options), STOP)
+    assert len(read()) == 10
+    assert first + count_spark_rows(tmp_path, lambda: run(folder, "out", "--overwrite", *options)) <= 1.1 * ROWS
+    assert sorted(read().id) == list(range(ROWS))
+
+
+def test_an_unsuitable_output_is_refused_before_and_after_scoring(spark, folder, tmp_path, monkeypatch):
+    score = resuming.ResumableScoring.run
+
+    def score_and_occupy(*arguments):
+        (folder / "out").mkdir()
+        (folder / "out" / "notes.txt").write_text("mine")
+        return score(*arguments)
+
+    monkeypatch.setattr(resuming.ResumableScoring, "run", score_and_occupy)
+    for _ in range(2):  # the second time, scoring would fail to create the folder
+        with pytest.raises(ConfigError, match=r"notes\.txt"):
+            run(folder, "out", "--overwrite")
+    assert os.listdir(folder / "out") == ["notes.txt"]
+
+
+def test_rows_that_appear_during_the_job_are_an_error(spark, folder):
+    model = sparkdl.load(folder / "model")
+    draw = F.udf(lambda: os.urandom(8).hex()).asNondeterministic()
+    rows = spark.range(300).withColumn("text", draw())
+    job = resuming.ScoringJob("rows", str(folder / "model"), ())
+    scoring = resuming.ResumableScoring(job, model._scorer, model.transform, str(folder / "out"), None, {})
+    with pytest.raises(Exception, match="The input changed"):
+        scoring.run(rows, model.transform(rows)).collect()
+
+
+def test_equal_rows_are_scored_once_unless_their_answers_are_drawn(spark, folder, tmp_path):
+    pd.DataFrame({"prompt": ["my card", "a fee"] * 150}).to_parquet(folder / "in.parquet")
+    for temperature, rows in ((0.0, 2), (5.0, 300)):
+        model = sparkdl.from_pretrained(GOLDEN / "llama", "prompt")
+        model.with_generation(max_new_tokens=6, temperature=temperature).save(folder / "model", overwrite=True)
+        assert count_spark_rows(tmp_path, lambda: run(folder, "out", "--overwrite")) == rows
+        assert pd.read_parquet(folder / "out").prediction.nunique() >= 0.9 * rows
+
+
+def test_a_job_without_a_progress_folder_still_runs(folder, count_rows, caplog):
+    count_rows(lambda: run(folder, "out"), 100)
+    (name,) = list_hidden(folder)
+    shutil.rmtree(folder / name)
+    (folder / name).write_text("not a folder")
+    assert count_rows(lambda: run(folder, "out")) == ROWS
+    assert "cannot continue" in caplog.text
+
+
+def test_the_rows_done_are_those_of_the_finished_tasks(spark, folder, tmp_path, monkeypatch):
+    counters = []
+    show = resuming.show_count
+    monkeypatch.setattr(resuming, "show_count", lambda counter, **more: counters.append(counter) or show(counter))
+    count_spark_rows(tmp_path, lambda: run(folder, "out"), ROWS // 2)
+    (counter,) = counters
+    done = sum(pq.read_metadata(path).num_rows for path in folder.glob(".out.scoring-*/*/run-*/*.parquet"))
+    assert 0 < done < ROWS
+    assert re.fullmatch(rf"scoring {done} of 1,280 rows, 0:\d\d:\d\d left", counter.describe(10.0))
+
+
+def test_a_lake_partition_continues(spark, tmp_path):
+    rows = make_tagged_words(4 * ROWS, 0).to_pandas()
+    texts = [f"{' '.join(words)} {row}" for row, words in enumerate(rows.words)]
+    table = pa.table({"id": rows.index, "text": texts, "y": rows.y.map(min), "day": rows.day})
+    is_kept = (rows.day == 1) | (rows.index < 800)
+    pq.write_to_dataset(table.filter(is_kept.to_numpy()), tmp_path / "lake", partition_cols=["day"])
+    sections = {
+        "data": {"features": ["text"], "label": "y", "key": ["id"]},
+        "model": {"name": ENCODER["encoder"]},
+        "optimizer": {"lr": 0.01},
+        "training": {"epochs": 4, "workers": 1},
+        "lake": {"path": "lake", "partition": "day", "type": "int"},
+        "registry": {"path": "registry", "name": "m"},
+    }
+    assert retrain(from_dict(sections, folder=str(tmp_path)), "0", spark=spark).decision == "promoted"
+    served = ServedModel(Registry.at(tmp_path / "registry", "m"))
+
+    def score():
+        assert score_partition(served, "1", str(tmp_path / "scored"), spark=spark)[1] == ROWS
+
+    assert count_spark_rows(tmp_path, score, STOP) + count_spark_rows(tmp_path, score) <= 1.1 * ROWS
+    assert sorted(pd.read_parquet(tmp_path / "scored").id) == rows.index[rows.day == 1].tolist()
+    assert not list_hidden(tmp_path)
