@@ -87,7 +87,7 @@ def write_local_predictions(
 
     def build_batches(results: Iterable[tuple[pa.RecordBatch, pa.StructArray]]) -> Iterator[pa.RecordBatch]:
         for batch, scored in results:
-            read = dict(zip(files.schema.names, batch.columns, strict=True))
+            read = dict(zip(batch.schema.names, batch.columns, strict=True))
             columns = {name: read[source] for name, source in copies.items()}
             columns |= {name: scored.field(key) for key, name in added.items()}
             unseen.update(scored.field("unseen").flatten().to_pylist())

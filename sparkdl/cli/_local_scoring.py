@@ -9,6 +9,7 @@ import hashlib
 import itertools
 import logging
 import os
+from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 
@@ -19,7 +20,8 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.names import select_sources
-from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_of_no_progress
+from sparkdl.data.row_cost import COPY
+from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
 from sparkdl.storage.files import LocalFiles
 
 log = logging.getLogger(__name__)
@@ -39,7 +41,8 @@ def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, outp
         return
     size = min(max(rows // LEAST_PARTS, PART_ROWS), MAX_PART_ROWS)
     parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
-    with closing(_continue_scoring(scorer, parts, rows, progress)) as results:
+    numbered = _number_copies(scorer, parts) if scorer.row_cost.is_sampled else parts
+    with closing(_continue_scoring(scorer, numbered, rows, progress)) as results:
         yield results
     progress.delete()
 
@@ -49,13 +52,28 @@ def _open_progress(job: ScoringJob, output: str) -> Progress | None:
         progress = job.open_progress(LocalFiles(), os.path.abspath(output))
         progress.files.mkdirs(progress.folder)
     except OSError as error:
-        warn_of_no_progress(output, error)
+        warn_not_resumable(output, error)
         return None
     return progress
 
 
+def _number_copies(scorer: Scorer, parts: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Append the column `COPY`, so that equal rows of different parts get different draws."""
+    counts = Counter[str]()
+    for part in parts:
+        copies = []
+        for row in map(repr, _select_features(scorer, part).to_pylist()):
+            copies.append(counts[row])
+            counts[row] += 1
+        yield pa.record_batch([*part.columns, pa.array(copies)], [*part.schema.names, COPY])
+
+
+def _select_features(scorer: Scorer, part: pa.RecordBatch) -> pa.RecordBatch:
+    return part.select(select_sources(part.schema.names, [*scorer.data.scoring_spec.required_columns, COPY]))
+
+
 def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int = 0) -> Results:
-    """Score the batches in one call, which numbers invalid rows from `start` and gives each warning once."""
+    """Score the batches in one call, which numbers invalid rows from `start`."""
     pending = []
 
     def remember_batches() -> Iterator[pa.RecordBatch]:
@@ -91,7 +109,7 @@ def _continue_scoring(scorer: Scorer, parts: Iterator[pa.RecordBatch], rows: int
 
 def _name_file(scorer: Scorer, progress: Progress, part: pa.RecordBatch, start: int) -> str:
     """Return the path of the predictions for the rows from `start` on."""
-    features = part.select(select_sources(part.schema.names, scorer.data.scoring_spec.required_columns))
+    features = _select_features(scorer, part)
     digest = hashlib.sha256(_serialize(features))
     texts = [column for column in features.columns if is_text(column.type)] if scorer.row_cost.decodes_image else []
     for path in itertools.chain.from_iterable(column.to_pylist() for column in texts):

@@ -15,6 +15,7 @@ from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
+COPY = "__sparkdl_copy"  # how many equal rows precede a row, in any batch or task
 EXPENSIVE_OPERATIONS = 5e7  # about a millisecond, beside which a shuffle of the row is negligible
 TOKEN_CHARS = 4
 SHORT_TEXT_TOKENS = 8  # of the string that a size estimate assumes
@@ -32,7 +33,7 @@ class RowCost:
         decodes_image: Whether the row has an image file.
         text_chars: The most characters that a pretrained model reads, by text column.
         fixed_chars: The cost that does not depend on the texts, such as that of an answer, in characters.
-        draws_by_copy: Whether equal rows get different random answers, which requires them to be in one task.
+        is_sampled: Whether answers are drawn at random, so that equal rows need their number in the column `COPY`.
     """
 
     operations: float
@@ -40,7 +41,7 @@ class RowCost:
     decodes_image: bool = False
     text_chars: Mapping[str, float] = field(default_factory=dict)
     fixed_chars: int = TOKEN_CHARS * SPECIAL_TOKENS
-    draws_by_copy: bool = False
+    is_sampled: bool = False
 
     @property
     def is_expensive(self) -> bool:
@@ -75,7 +76,7 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
     # A tagger reads all windows of a long text.
     limits = {name: math.inf if isinstance(kinds.get(name), TaggedText) else n for name, n in cost.text_chars.items()}
     texts = _select_columns(limits, spec.required_columns)
-    return replace(cost, text_chars=texts, draws_by_copy=chat is not None and chat.temperature > 0)
+    return replace(cost, text_chars=texts, is_sampled=chat is not None and chat.temperature > 0)
 
 
 def _weigh_texts(operations: float, encoders: Mapping[str, Encoder], answer_tokens: int = 0) -> RowCost:

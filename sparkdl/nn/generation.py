@@ -29,16 +29,20 @@ def generate_tokens(
     stops: Collection[int],
     temperature: float = 0.0,
     seed: int = 0,
+    *,
+    copies: Sequence[int] | None = None,
 ) -> list[list[int]]:
     """Continue each prompt until one of the `stops`, which is included, `limit` tokens, or the last position.
 
     With a positive `temperature`, a prompt's draws depend on the seed, the prompt and the number of its earlier copies.
+    `copies` has those numbers if the prompts are only a part of the data.
     """
-    copies = Counter[tuple[int, ...]]()
+    counts = Counter[tuple[int, ...]]()
     rngs = []
-    for prompt in map(tuple, prompts):
-        rngs.append(np.random.default_rng((seed, copies[prompt], *prompt)) if temperature else None)
-        copies[prompt] += 1
+    for index, prompt in enumerate(map(tuple, prompts)):
+        copy = counts[prompt] if copies is None else copies[index]
+        rngs.append(np.random.default_rng((seed, copy, *prompt)) if temperature else None)
+        counts[prompt] += 1
     lengths = np.array(list(map(len, prompts)), np.intp)
     answers: list[list[int]] = [[] for _ in prompts]
     for active in _iter_batches(net, lengths):

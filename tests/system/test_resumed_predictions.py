@@ -69,11 +69,11 @@ def count_rows(request, tmp_path, monkeypatch):
     def count(job, stop=None):
         rows = []
 
-        def record(scorer, x):
+        def record(scorer, x, *more):
             if stop is not None and sum(rows) >= stop:
                 raise SparkdlError("the job is stopped")
             rows.append(len(x))
-            return compute(scorer, x)
+            return compute(scorer, x, *more)
 
         monkeypatch.setattr(Scorer, "_compute_outputs", record)
         finish(job, stop)
@@ -98,6 +98,19 @@ def count_spark_rows(tmp_path, job, stop=None):
 
 
 @pytest.mark.versions
+def test_a_network_without_a_tokenizer_continues(count_rows, tmp_path, monkeypatch):
+    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    rows = pd.DataFrame({"x": range(320), "y": ["a", "b"] * 160})
+    rows.to_parquet(tmp_path / "in.parquet")
+    model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(["x"], "y"), epochs=1, workers=1)
+    model.save(tmp_path / "model")
+    count_rows(lambda: run(tmp_path, "out"), 200)
+    assert 0 < count_rows(lambda: run(tmp_path, "out")) < 200
+    written = pd.read_parquet(tmp_path / "out")
+    assert written.x.tolist() == list(range(320))
+    assert written.prediction_probability.to_numpy() == pytest.approx(model.predict(rows).max(axis=1), abs=1e-5)
+
+
 def test_a_stopped_job_continues_and_gives_the_same_output(folder, count_rows, caplog):
     assert count_rows(lambda: run(folder, "whole.csv")) == ROWS
     first = count_rows(lambda: run(folder, "out.csv"), STOP)
@@ -165,23 +178,35 @@ def test_an_unsuitable_output_is_refused_before_and_after_scoring(spark, folder,
     assert os.listdir(folder / "out") == ["notes.txt"]
 
 
-def test_rows_that_appear_during_the_job_are_an_error(spark, folder):
+def test_an_input_that_keeps_changing_is_read_once(spark, folder):
     model = sparkdl.load(folder / "model")
     draw = F.udf(lambda: os.urandom(8).hex()).asNondeterministic()
     rows = spark.range(300).withColumn("text", draw())
     job = resuming.ScoringJob("rows", str(folder / "model"), ())
-    scoring = resuming.ResumableScoring(job, model._scorer, model.transform, str(folder / "out"), None, {})
-    with pytest.raises(Exception, match="The input changed"):
-        scoring.run(rows, model.transform(rows)).collect()
+    with resuming.ResumableScoring(job, model._scorer, model.transform, str(folder / "out"), None, {}) as scoring:
+        scored = scoring.run(rows, model.transform(rows))
+        assert scored.toPandas().id.tolist() == list(range(300))
+        spark.catalog.clearCache()  # as if its executor were lost
+        with pytest.raises(Exception, match="the input has changed"):
+            scored.select("*").collect()
 
 
-def test_equal_rows_are_scored_once_unless_their_answers_are_drawn(spark, folder, tmp_path):
-    pd.DataFrame({"prompt": ["my card", "a fee"] * 150}).to_parquet(folder / "in.parquet")
-    for temperature, rows in ((0.0, 2), (5.0, 300)):
-        model = sparkdl.from_pretrained(GOLDEN / "llama", "prompt")
-        model.with_generation(max_new_tokens=6, temperature=temperature).save(folder / "model", overwrite=True)
-        assert count_spark_rows(tmp_path, lambda: run(folder, "out", "--overwrite")) == rows
-        assert pd.read_parquet(folder / "out").prediction.nunique() >= 0.9 * rows
+def test_copies_of_a_prompt_get_draws_of_their_own_also_after_a_stop(folder, count_rows):
+    prompts = pd.DataFrame({"prompt": ["my card", "a fee"] * 150})
+    prompts.to_parquet(folder / "in.parquet")
+    model = sparkdl.from_pretrained(GOLDEN / "llama", "prompt").with_generation(max_new_tokens=6, temperature=5.0)
+    expected = model.predict_labels(prompts).tolist()
+    assert len(set(expected)) > 290
+    model.save(folder / "model", overwrite=True)
+    count_rows(lambda: run(folder, "out"), 150)
+    assert count_rows(lambda: run(folder, "out")) < 250
+    assert pd.read_parquet(folder / "out").to_dict("list") == prompts.to_dict("list") | {"prediction": expected}
+
+
+def test_equal_rows_are_scored_once(spark, folder, tmp_path):
+    pd.DataFrame({"text": ["my card", "a fee"] * 150}).to_parquet(folder / "in.parquet")
+    assert count_spark_rows(tmp_path, lambda: run(folder, "out")) == 2
+    assert len(pd.read_parquet(folder / "out")) == 300
 
 
 def test_a_job_without_a_progress_folder_still_runs(folder, count_rows, caplog):

@@ -17,6 +17,7 @@ from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import DataSpec, Text
 from sparkdl.data.row_cost import RowCost
 from sparkdl.data.spark import scoring_tasks
+from sparkdl.data.spark._input_plan import explain
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
 from tests.support.pretrained import GOLDEN
@@ -50,6 +51,14 @@ def prompts(spark, tmp_path_factory):
 @pytest.fixture(scope="module")
 def model():
     return sparkdl.from_pretrained(GOLDEN / "llama", "prompt").with_generation(max_new_tokens=1)
+
+
+@pytest.fixture
+def network(monkeypatch):
+    """A classifier of the ids that counts as expensive, and needs no tokenizer."""
+    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    rows = pa.table({"id": np.arange(40.0), "y": ["a", "b"] * 20})
+    return sparkdl.fit(rows, "mlp", DataSpec(["id"], "y"), epochs=1, workers=1)
 
 
 @pytest.fixture
@@ -98,7 +107,7 @@ def test_tasks_have_equal_work_after_any_query(spark, prompts, many_slots, name,
 @pytest.mark.parametrize("name", ["scan", "distinct", "orderBy", "udf"])
 def test_a_large_input_gets_short_tasks(prompts, monkeypatch, name):
     monkeypatch.setattr(scoring_tasks, "MIN_TASK_LIMIT", 0)
-    monkeypatch.setattr(scoring_tasks, "WEIGHED_BYTES", 0)
+    monkeypatch.setattr(scoring_tasks, "MAX_SUMMED_WORK", 0)
     df = QUERIES[name](prompts.union(prompts.selectExpr(f"id + {ROWS} as id", "prompt")))
     rows = collect_tasks(df, RowCost(1e12, is_pretrained=True))
     assert rows.task.nunique() == 2 * scoring_tasks.MAX_WAVES
@@ -135,8 +144,10 @@ def test_few_rows_stay_together_in_batches(prompts):
 
 
 def test_chosen_partitions_stay_and_too_few_get_a_warning(spark, prompts, caplog):
-    for df in (prompts.repartition(3), prompts.repartition(3, "id").sortWithinPartitions("id")):
+    cached = prompts.repartition(5).cache()
+    for df in (prompts.repartition(3), prompts.repartition(3, "id").sortWithinPartitions("id"), cached):
         assert split_for_scoring(df, ["prompt"], TEXTS) is df
+    cached.unpersist()
     assert not caplog.text
     stream = spark.readStream.format("rate").load().selectExpr("string(value) as prompt")
     for df in (prompts.repartition(1), stream):
@@ -155,27 +166,51 @@ def test_a_later_filter_still_prunes_a_partitioned_lake(spark, prompts, tmp_path
     assert collect_tasks(lake.where("day < 3")).task.nunique() == 8
 
 
-def test_copies_of_a_prompt_get_answers_of_their_own(prompts, model):
-    copies = prompts.where("id < 3").crossJoin(prompts.where("id < 6").select(F.col("id").alias("n")).hint("merge"))
+@pytest.mark.parametrize("query", ["scan", "distinct"])
+def test_copies_of_a_prompt_are_spread_and_get_the_answers_of_one_process(prompts, model, query):
+    copies = QUERIES[query](prompts.where("id < 200").withColumn("prompt", F.concat(F.lit("a "), F.col("id") % 2)))
     sampler = model.with_generation(temperature=5.0, max_new_tokens=6)
-    answers = sampler.transform(copies.distinct()).toPandas()
-    assert answers.groupby("prompt").prediction.nunique().tolist() == [6, 6, 6]
+    answers = sampler.transform(copies).withColumn("task", F.spark_partition_id()).toPandas()
+    assert answers.columns.tolist() == ["id", "prompt", "prediction", "task"]
+    assert answers.groupby("prompt").task.nunique().tolist() == [2, 2]
+    assert answers.prediction.nunique() > 190
+    assert sorted(answers.prediction) == sorted(sampler.predict_labels(answers[["prompt"]]))
+
+
+def test_other_branches_of_a_query_do_not_cost_its_order(spark, prompts):
+    prompts.createOrReplaceTempView("prompts")
+    totals = prompts.groupBy("prompt").agg(F.max("id").alias("id"))
+    for df in (
+        spark.sql("select * from prompts where id > (select avg(id) from prompts)"),
+        prompts.unionByName(totals.where("id = 0")),
+        prompts.join(F.broadcast(totals.select("id")), "id"),
+    ):
+        rows = collect_tasks(df)
+        assert rows.task.nunique() > 2
+        assert rows.id.tolist() == df.toPandas().id.tolist()
+    spark.catalog.dropTempView("prompts")
+
+
+def test_the_rows_of_a_cross_join_do_not_pass_through_one_task(prompts):
+    pairs = split_for_scoring(prompts.crossJoin(prompts.select(F.col("id").alias("other"))), ["prompt"], TEXTS)
+    assert "Window" not in explain(pairs)
+    assert "RoundRobinPartitioning" in explain(pairs)
 
 
 @pytest.mark.versions
-def test_showing_a_few_rows_scores_a_few_rows(prompts, model, tmp_path):
+def test_showing_a_few_rows_scores_a_few_rows(prompts, network, tmp_path):
     for name, df in {"split": prompts, "chosen": prompts.repartition(2), "distinct": prompts.distinct()}.items():
         with record_batches(tmp_path / name):
-            model.transform(df).select("prompt", "prediction").show(3)
+            network.transform(df).select("prompt", "prediction", "probability").show(3)
         assert read_ledger(tmp_path / name).rows.tolist() == [4]
 
 
 @pytest.mark.versions
-def test_filters_never_repeat_the_model(prompts, model, tmp_path):
+def test_filters_never_repeat_the_model(prompts, network, tmp_path):
     filters = ["prediction = 'a'", "prediction is not null", "length(prediction) > 0 or id = 0"]
     for number, condition in enumerate([*filters, F.udf(lambda text: len(text) > 0, "boolean")("prediction")]):
         with record_batches(tmp_path / str(number)):
-            model.transform(prompts).where(condition).where("id < 100").collect()
+            network.transform(prompts).where(condition).where("id < 100").collect()
         assert read_ledger(tmp_path / str(number)).rows.sum() == 100
 
 

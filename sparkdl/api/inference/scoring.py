@@ -399,18 +399,20 @@ class Scorer:
     def _run_network(self, x: Array) -> Array:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
-    def _compute_outputs(self, x: Array) -> Array:
-        """Return the raw outputs from which the decoder derives the predictions."""
+    def _compute_outputs(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
+        """Return the raw outputs from which the decoder derives the predictions. `rows` are the rows of x."""
         if not self._decoder.generates:
             return self._run_network(x)
+        decoder = self._decoder if rows is None else self._decoder.for_rows(rows)
         with _get_thread_pool().share_products():
-            return self._decoder.generate(Network(self.model, self.params), x)
+            return decoder.generate(Network(self.model, self.params), x)
 
     def _compute_output_columns(
         self, x: Array, valid_mask: Array, rows: pa.RecordBatch, schema: pa.Schema
     ) -> dict[str, pa.Array]:
         was_valid = valid_mask
-        z, valid_mask = _drop_nan_rows(self._compute_outputs(x), valid_mask)
+        prompts = rows.filter(pa.array(valid_mask)) if self._decoder.generates else None
+        z, valid_mask = _drop_nan_rows(self._compute_outputs(x, prompts), valid_mask)
         y = self.model.loss.to_predictions(z)
         is_filled = self._find_filled_positions(x[valid_mask[was_valid]], y)
         if is_filled is not None:

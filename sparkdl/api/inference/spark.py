@@ -22,7 +22,7 @@ from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
-from sparkdl.data.row_cost import SHORT_TEXT_TOKENS
+from sparkdl.data.row_cost import COPY, SHORT_TEXT_TOKENS
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.arrow_function import create_udf, has_arrow_udf
 from sparkdl.data.spark.columns import (
@@ -94,10 +94,14 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
     cost = scorer.row_cost.rename(sources)
     df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
+    if cost.is_sampled and COPY in df.columns:
+        sources[COPY] = COPY
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
     struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
-    scored, result = _append_once(df, score(*arguments), struct, passes_limit=cost.is_expensive and not df.isStreaming)
+    scored, result = _append_once(
+        df, score(*arguments), struct, allows_limit_pushdown=cost.is_expensive and not df.isStreaming
+    )
     columns = []
     for field in scorer.schema:
         column = result[field.name]
@@ -109,14 +113,14 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     return scored.select("*", *columns).drop(*scored.columns[len(inputs) :])
 
 
-def _append_once(df: DataFrame, call: Column, name: str, *, passes_limit: bool) -> tuple[DataFrame, Column]:
+def _append_once(df: DataFrame, call: Column, name: str, *, allows_limit_pushdown: bool) -> tuple[DataFrame, Column]:
     """Append temporary columns for a UDF's `call`, and return an expression of its result that never repeats the call.
 
     Spark pushes a filter on a plain column below it, which would run the UDF twice. It keeps such a filter above a
     generator or a join, and still pushes filters on other columns down. Only the join lets a limit reach the UDF's
     input, but its broadcast costs a small job.
     """
-    if not passes_limit:
+    if not allows_limit_pushdown:
         return df.select("*", F.explode_outer(F.array(call)).alias(name)), F.col(name)
     zero = df.sparkSession.range(1, numPartitions=1).toDF(f"{name}_zero")
     return df.select("*", call.alias(name)).crossJoin(F.broadcast(zero)), F.array(name)[F.col(f"{name}_zero")]

@@ -12,6 +12,7 @@ import pyarrow as pa
 from sparkdl import nn
 from sparkdl._typing import Array, Shape
 from sparkdl.data import Chat, DataInfo, DataSpec
+from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.errors import ConfigError
 from sparkdl.nn.generation import generate_tokens
@@ -114,6 +115,10 @@ class AnswerDecoder(Decoder):
     generates = True
 
     kind: Chat = field(kw_only=True)
+    copies: tuple[int, ...] = field(default=(), kw_only=True)  # of each row, if the rows have the column `COPY`
+
+    def for_rows(self, rows: pa.RecordBatch) -> Decoder:
+        return replace(self, copies=tuple(rows[COPY].to_pylist())) if COPY in rows.schema.names else self
 
     def generate(self, net: Network, x: Array) -> Array:
         with net.model.use_arithmetic():
@@ -132,7 +137,10 @@ class AnswerDecoder(Decoder):
         rows = np.flatnonzero(x[:, 0])
         prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
         stops = kind.get_encoder().chat_format.stops
-        answers = generate_tokens(decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed)
+        copies = [self.copies[row] for row in rows] if self.copies else None
+        answers = generate_tokens(
+            decoder, p, prompts, kind.max_new_tokens, stops, kind.temperature, kind.seed, copies=copies
+        )
         z = np.full((len(x), max(map(len, answers), default=1)), np.nan)
         for row, tokens in zip(rows, answers, strict=True):
             z[row] = 0

@@ -37,6 +37,7 @@ UNKNOWN_BYTES = 1 << 60  # Spark reports an unknown size as 8 EiB
 SERIAL_PARTITIONS = 64  # of a small RDD, that one task reads faster than their own Python workers start
 PROBE_S = 10.0  # an input that takes longer to probe is not small
 
+INDENT = 3  # of an operator below its parent. That of a subquery is twice as large.
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 NODE = re.compile(r"^([ :+|-]*)(\w.*)Statistics\(sizeInBytes=([\d.E+]+) (\w+)(?:, rowCount=([\d.E+]+))?", re.M)
 # Operators that run the user's code on whole partitions or groups, so that neither its cost nor its output is known.
@@ -49,10 +50,10 @@ ROW_WISE = re.compile(
     r"Project |Filter |Relation|Range |LogicalRDD |(Local|InMemory|HiveTable)Relation |Repartition \d+, false|"
     r"(Global|Local)Limit |Union |Sample |MapInArrow sparkdl_|(RepartitionByExpression|Sort) \[uri#"
 )
-# Operators that decide which partition a row is in. The cross join of `transform` leaves the rows in place.
+# Operators that decide which partition a row is in. A join with a broadcast table leaves the rows in place.
 PARTITIONER = re.compile(
-    r"Aggregate |Join (?!Cross.*rightHint=\(strategy=broadcast)|Window|Repartition(?!ByExpression \[uri#)|Rebalance|"
-    r"Sort .*, true|GlobalLimit |FlatMap\w*Groups|MapGroups|CoGroup"
+    r"Aggregate |Join (?!.*rightHint=\(strategy=broadcast)|Window|Repartition(?!ByExpression \[uri#)|Rebalance|"
+    r"Sort .*, true|GlobalLimit |FlatMap\w*Groups|MapGroups|CoGroup|Union"
 )
 # Expressions and operators whose results may change with the order in which a shuffle delivers its rows.
 VARYING = re.compile(r"\b(randn?|uuid|monotonically_increasing_id|first|last|collect_\w+)\(|Sample |Limit |EvalPython")
@@ -187,12 +188,30 @@ class InputPlan:
         """Whether reading the rows twice has no side effect and gives them in the same order."""
         return all(map(ROW_WISE.match, self.operators)) and not re.search("EvalPython|JDBCRelation", self.text)
 
+    @cached_property
+    def _spine(self) -> list[str]:
+        """The operators from the root down to the first source, without those of subqueries."""
+        spine = []
+        depth = -INDENT
+        for prefix, operator, *_ in NODE.findall(self.text):
+            if len(prefix) <= depth:
+                break
+            if len(prefix) == depth + INDENT:
+                spine.append(operator)
+                depth += INDENT
+        return spine
+
     @property
     def is_ordered(self) -> bool:
-        """Whether the rows have the order of their source or of a sort, and not the arbitrary one of a shuffle."""
-        deciding = (each for each in self.operators if each.startswith("Sort ") or PARTITIONER.match(each))
+        """Whether the rows may have the order of their source or of a sort, and not the arbitrary one of a shuffle."""
+        deciding = (each for each in self._spine if each.startswith("Sort ") or PARTITIONER.match(each))
         last = next((each for each in deciding if not re.match(r"GlobalLimit |Repartition \d+, false", each)), "Sort ")
-        return last.startswith(("Sort ", "Window"))
+        return last.startswith(("Sort ", "Window", "Union"))
+
+    @property
+    def may_expand(self) -> bool:
+        """Whether the rows may be far more than those of the sources, as after a cross join or `explode`."""
+        return re.search(r"NestedLoopJoin|CartesianProduct|\bGenerate\b", self._explained) is not None
 
     @property
     def may_vary(self) -> bool:
@@ -209,7 +228,10 @@ class InputPlan:
     @property
     def chosen_partitions(self) -> int | None:
         """The number of partitions that the query has set with `repartition` or `coalesce`, if they still hold."""
-        fixed = FIXED_PARTITIONS.match(next(filter(PARTITIONER.match, self.operators), ""))
+        last = next(filter(PARTITIONER.match, self._spine), "")
+        fixed = FIXED_PARTITIONS.match(last)
+        if not last and (cached := re.search(r"InMemoryRelation [\s\S]*?((Exchange|Coalesce) .*)", self.text)):
+            fixed = re.search(r"(\d+)(\), REPARTITION_BY_NUM|$)", cached[1])
         return int(fixed[1]) if fixed else None
 
     @cached_property

@@ -21,7 +21,7 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as F
 
 from sparkdl._typing import Shape
-from sparkdl.data.row_cost import RowCost
+from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, InputPlan
 from sparkdl.data.spark.columns import quote_column, repartition_by_id
 from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, read_default_parallelism, round_to_tasks, weigh_network
@@ -38,13 +38,16 @@ MAX_WAVES = 32  # because a filter can make a size estimate far too high
 MIN_TASK_LIMIT = 256  # the limit on few slots, to which dynamic allocation may add
 TASK_ROWS = 64  # fewer rows make a language model's batches inefficient
 IMAGE_BYTES = 32 << 10  # assumed size of an image file
-WEIGHED_BYTES = 64 << 20  # of sources whose rows one task weighs in seconds
+MAX_SUMMED_WORK = 8  # of sources whose lengths one task adds up, such as 32 MB of files
 RETRY_CHECK = "spark.sql.shuffle.orderIndependentChecksum.enableFullRetryOnMismatch"
 TASK = "_sparkdl_task"
 
 
 def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shape: Shape | None = None) -> DataFrame:
-    """Repartition `df` if that speeds up scoring its `columns`. Warn if an expensive model's tasks stay too large."""
+    """Repartition `df` if that speeds up scoring its `columns`. Warn if an expensive model's tasks stay too large.
+
+    If the model samples its answers, and equal rows may end up in different tasks, the column `COPY` is appended.
+    """
     plan = InputPlan(df, columns, shape, pruned=False)
     if df.isStreaming:
         if cost.is_expensive and "Repartition" not in plan.text:
@@ -77,7 +80,7 @@ def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
             gain = SHUFFLE_GAIN if plan.work >= LONG_SCORING_TASKS else tasks
     if tasks <= gain or tasks <= gain * (plan.partitions or math.inf):
         return plan.df
-    return _split_into_ranges(plan, tasks)
+    return _split_into_ranges(_number_rows(plan, cost), plan, tasks)
 
 
 def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
@@ -98,19 +101,20 @@ def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFra
             )
         return df
     tasks = _count_tasks(seconds or 0.0, cost, slots)
-    if cost.draws_by_copy and plan.is_ordered:  # each cut between copies repeats their draws
-        tasks = slots
-    is_small = plan.source_bytes <= WEIGHED_BYTES or partitions == 1
-    is_weighed = is_small and bool(cost.text_chars) and not cost.draws_by_copy
-    if tasks == 1 or (partitions >= max(slots, tasks / SHUFFLE_GAIN) and not is_weighed):
+    is_small = (plan.source_work <= MAX_SUMMED_WORK and not plan.may_expand) or partitions == 1
+    splits_by_length = is_small and bool(cost.text_chars)
+    if tasks == 1 or (partitions >= max(slots, tasks / SHUFFLE_GAIN) and not splits_by_length):
         return df
     checks_retries = _checks_retries(df.sparkSession)
-    if not plan.is_ordered:
-        if cost.draws_by_copy or plan.may_vary or not checks_retries:
-            return df.repartition(tasks, *map(quote_column, plan.columns))
-        return _split_by_work(plan, cost, slots, tasks) if is_weighed else df.repartition(tasks)
+    if not plan.is_ordered and (plan.may_vary or not checks_retries):
+        return df.repartition(tasks, *map(quote_column, plan.columns))
     if checks_retries or (plan.is_repeatable and partitions):
-        return _split_by_work(plan, cost, slots, tasks) if is_weighed else _split_into_ranges(plan, tasks)
+        numbered = _number_rows(plan, cost)
+        if splits_by_length:
+            return _split_by_length(numbered, cost, slots, tasks)
+        if plan.is_ordered:
+            return _split_into_ranges(numbered, plan, tasks)
+        return numbered.drop(POSITION).repartition(tasks)
     if partitions < slots:
         log.warning(
             "The model may run in few of the %d task slots, because this Spark version cannot split the rows safely in "
@@ -145,11 +149,19 @@ def _count_tasks(seconds: float, cost: RowCost, slots: int) -> int:
     return slots * max(least, round_to_tasks(seconds / TASK_S / slots, most))
 
 
-def _split_by_work(plan: InputPlan, cost: RowCost, slots: int, tasks: int) -> DataFrame:
-    """Cut the rows into at most `tasks` runs of equal work. One task adds up the work, and the input is read once."""
+def _number_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
+    """Append the column `POSITION`, which orders the rows, and `COPY` if the answers are sampled."""
     # The order of a shuffle's rows changes when a task is repeated, but that of their hashes does not.
     order = F.monotonically_increasing_id() if plan.is_ordered else F.xxhash64(F.struct("*").cast("string"))
     numbered = plan.df.select("*", order.alias(POSITION))
+    if not cost.is_sampled:
+        return numbered
+    features = F.struct(*map(quote_column, plan.columns)).cast("string")
+    return numbered.withColumn(COPY, F.row_number().over(Window.partitionBy(features).orderBy(POSITION)) - 1)
+
+
+def _split_by_length(numbered: DataFrame, cost: RowCost, slots: int, tasks: int) -> DataFrame:
+    """Cut the rows into at most `tasks` runs of equal work. One task adds up the work, and the input is read once."""
     work = weigh_rows(cost)
     # Spark logs a warning about a window without a partition.
     window = Window.partitionBy(F.col(POSITION).isNull() | (work < 0)).orderBy(POSITION)
@@ -161,9 +173,8 @@ def _split_by_work(plan: InputPlan, cost: RowCost, slots: int, tasks: int) -> Da
     return repartition_by_id(assigned, tasks, TASK).sortWithinPartitions(POSITION).drop(POSITION, TASK)
 
 
-def _split_into_ranges(plan: InputPlan, tasks: int) -> DataFrame:
-    """Cut the rows into runs of about equal length. Spark reads the rows once more to find the bounds."""
-    numbered = plan.df.select("*", F.monotonically_increasing_id().alias(POSITION))
+def _split_into_ranges(numbered: DataFrame, plan: InputPlan, tasks: int) -> DataFrame:
+    """Cut the rows into runs with about equally many rows. Spark reads the rows once more to find the bounds."""
     if not plan.is_repeatable or "LogicalRDD" in plan.text:
         # Both reads then come from a shuffle's files. The projection keeps Spark from dropping that shuffle.
         numbered = numbered.repartition(POSITION).withColumn(POSITION, F.col(POSITION) + 1)

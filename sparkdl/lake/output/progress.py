@@ -63,7 +63,7 @@ class Progress:
         self.files.delete(posixpath.dirname(self.folder))
 
 
-def warn_of_no_progress(output: str, cause: object) -> None:
+def warn_not_resumable(output: str, cause: object) -> None:
     """Say that a job runs without keeping its progress."""
     log.warning("If this job stops, it cannot continue, because it has no folder beside %s: %s", redact(output), cause)
 

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
+from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession, Window
 from pyspark.sql import functions as F
 
@@ -23,7 +24,7 @@ from sparkdl._counting import RowCounter, show_count
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data.names import select_sources
-from sparkdl.data.row_cost import RowCost
+from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.location import escape_glob, locate, to_url
 from sparkdl.data.spark.parallelism import TASK_OPERATIONS, read_default_parallelism
@@ -31,16 +32,15 @@ from sparkdl.data.spark.scoring_tasks import TASK_S, weigh_rows
 from sparkdl.data.spark.tables import describe_table
 from sparkdl.data.tables.opening import open_storage_from_options
 from sparkdl.errors import SparkdlError
-from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_of_no_progress
+from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
 from sparkdl.lake.output.tables import TableOutput
-from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, summarize_error
+from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation, summarize_error
 from sparkdl.storage.files import list_folder
 
 log = logging.getLogger(__name__)
 
 MAX_TASKS = 20_000
 KEY = "__sparkdl_key"
-COPY = "__sparkdl_copy"
 ORDER = "__sparkdl_order"
 FOUND = "__sparkdl_found"
 # With this version, a task moves its file into place when it ends, instead of when the job ends.
@@ -50,7 +50,7 @@ EXACT_TIMES = {
     "timestampNTZFormat": "yyyy-MM-dd HH:mm:ss.SSSSSS",
 }
 FOLDER_ERRORS: tuple[type[Exception], ...] = (OSError, SparkdlError, *SPARK_ERRORS)
-CHANGED_INPUT = "The input changed while it was scored. Repeat the command, which scores only the changed rows."
+CHANGED_INPUT = "An executor was lost, and the input has changed since it was read. Repeat the command to continue."
 
 
 @dataclass
@@ -73,11 +73,15 @@ class ResumableScoring:
     table: TableOutput | None
     options: Mapping[str, Any]
     _progress: Progress | None = None
+    _snapshot: DataFrame | None = None
 
     def __enter__(self) -> ResumableScoring:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._snapshot is not None:
+            with suppress(*SPARK_ENDED):
+                self._snapshot.unpersist()
         if self._progress is not None and error is None:
             self._progress.delete()
 
@@ -88,11 +92,12 @@ class ResumableScoring:
             return scored
         spark = rows.sparkSession
         features = select_sources(rows.columns, self.scorer.data.scoring_spec.required_columns)
+        # All passes must see the same rows, also of a table that keeps growing.
+        self._snapshot = keyed = _add_keys(rows, features, cost).persist(StorageLevel.DISK_ONLY)
         with translate_spark_errors():
-            tasks = _count_tasks(rows, cost)
+            tasks = _count_tasks(keyed, cost)
         if not tasks:
             return scored
-        keyed = _add_keys(rows, features, cost)
         outputs = [quote_column(name) for name in scored.columns if name not in rows.columns]
         empty = scored.select(F.lit(b"").alias(KEY), F.lit(0).alias(COPY), *outputs).limit(0)
         self._progress = progress = self._open_progress(empty)
@@ -107,7 +112,7 @@ class ResumableScoring:
             distinct = keyed.select(KEY, COPY, *map(quote_column, features)).dropDuplicates([KEY, COPY])
             missing = distinct.join(read_finished(), [KEY, COPY], "left_anti")
             # Each task has the same rows in the same order as without a stop, so even the rounding is the same.
-            ordered = missing.repartition(tasks, KEY).sortWithinPartitions(KEY, COPY)
+            ordered = missing.repartition(tasks, KEY, COPY).sortWithinPartitions(KEY, COPY)
             with _count_progress(progress, missing, tasks) as folder:
                 writer = self.score(ordered).select(KEY, COPY, *outputs).write
                 writer.options(**TASK_COMMITS).parquet(to_url(spark, folder))
@@ -129,7 +134,7 @@ class ResumableScoring:
         except FOLDER_ERRORS as error:
             if (cancellation := find_cancellation(error)) is not None:
                 raise cancellation from error
-            warn_of_no_progress(self.output, summarize_error(error))
+            warn_not_resumable(self.output, summarize_error(error))
             return None
         return progress
 
@@ -166,7 +171,7 @@ def _add_keys(rows: DataFrame, features: Sequence[str], cost: RowCost) -> DataFr
     """Add each row's position and key. Equal rows share a key, unless each copy gets a random answer of its own."""
     content = F.to_json(F.struct(*map(quote_column, features)), EXACT_TIMES)
     keyed = rows.select("*", F.monotonically_increasing_id().alias(ORDER), F.unhex(F.sha2(content, 256)).alias(KEY))
-    copy = F.row_number().over(Window.partitionBy(KEY).orderBy(ORDER)) if cost.draws_by_copy else F.lit(0)
+    copy = F.row_number().over(Window.partitionBy(KEY).orderBy(ORDER)) - 1 if cost.is_sampled else F.lit(0)
     return keyed.withColumn(COPY, copy)
 
 
@@ -189,7 +194,7 @@ class _FinishedRows:
 @contextmanager
 def _count_progress(progress: Progress, missing: DataFrame, tasks: int) -> Iterator[str]:
     """Yield a new folder for the predictions of the `missing` rows, and report how many of them are done."""
-    counts = missing.groupBy(F.pmod(F.hash(KEY), F.lit(tasks))).count().collect()
+    counts = missing.groupBy(F.pmod(F.hash(KEY, COPY), F.lit(tasks))).count().collect()
     rows_by_task = {row[0]: row[1] for row in counts}
     total = sum(rows_by_task.values())
     if any(name.startswith("run-") for name in list_folder(progress.files, progress.folder)):
