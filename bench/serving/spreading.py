@@ -116,8 +116,10 @@ def main() -> None:
     args = parser.parse_args()
     if args.job:
         run_job(*args.job)
-    texts = pd.read_parquet(require_data("language/reviews.parquet")).text.drop_duplicates()
-    rows = pd.DataFrame({"id": range(args.rows), "prompt": texts.sample(args.rows, random_state=0).to_numpy()})
+    texts = pd.read_parquet(require_data("language/reviews.parquet")).text.sample(
+        args.rows, replace=True, random_state=0
+    )
+    rows = pd.DataFrame({"id": range(args.rows), "prompt": [f"{row} {text}" for row, text in enumerate(texts)]})
     chars = rows.prompt.str.len().sum()
     char_s = args.seconds * args.slots / chars
     env = environment(OPENBLAS_NUM_THREADS="1", SPARKDL_COMPILED="0")
