@@ -50,7 +50,7 @@ EXACT_TIMES = {
     "timestampNTZFormat": "yyyy-MM-dd HH:mm:ss.SSSSSS",
 }
 FOLDER_ERRORS: tuple[type[Exception], ...] = (OSError, SparkdlError, *SPARK_ERRORS)
-CHANGED_INPUT = "An executor was lost, and the input has changed since it was read. Repeat the command to continue."
+CHANGED_INPUT = "Spark had to read rows again, and the input has changed meanwhile. Repeat the command to continue."
 
 
 @dataclass
@@ -92,8 +92,10 @@ class ResumableScoring:
             return scored
         spark = rows.sparkSession
         features = select_sources(rows.columns, self.scorer.data.scoring_spec.required_columns)
-        # All passes must see the same rows, also of a table that keeps growing.
-        self._snapshot = keyed = _add_keys(rows, features, cost).persist(StorageLevel.DISK_ONLY)
+        keyed = _add_keys(rows, features, cost)
+        # All passes must see the same rows, also of a table that keeps growing. Some platforms refuse to cache.
+        with suppress(*SPARK_ERRORS):
+            self._snapshot = keyed.persist(StorageLevel.DISK_ONLY)
         with translate_spark_errors():
             tasks = _count_tasks(keyed, cost)
         if not tasks:
