@@ -23,7 +23,8 @@ def check_spark_matches_threads(spark):
     assert remote.data.preprocess.column_kinds["text"] == Text()
     assert remote.data.checksum == local.data.checksum
     tasks = remote.transform(df).select(F.spark_partition_id()).collect()
-    assert set(tasks) == {(0,), (1,)}  # from one file
+    # The 400 rows of one file give both slots three tasks of at least 64 rows.
+    assert set(tasks) == {(task,) for task in range(6)}
     scored = remote.transform(df, output_types="plain").select("probability").collect()
     np.testing.assert_allclose([p for (p,) in scored], local.predict(rows), atol=1e-3)
 
