@@ -6,7 +6,7 @@ import logging
 import os
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any, Literal
 
@@ -176,7 +176,8 @@ def score_partition(
     column = task.name_output_partition(config.partition)
     copies = CopiedColumns.find(spark, table, str(out), form, [column])
     spec, info = task.describe_input(model.data)
-    with waits, closing(open_source(spark, config, spec=spec, info=info, _copies=copies.target)) as source:
+    with waits, ExitStack() as stack:
+        source = stack.enter_context(closing(open_source(spark, config, spec=spec, info=info, _copies=copies.target)))
         manifest = source.list_partitions(value)
         _require_partition(manifest, value, config)
         needed = task.select_scoring_partitions(_list_sound_partitions(served.registry, manifest, value, about), value)
@@ -201,15 +202,17 @@ def score_partition(
             require_earlier_predictions(locate(spark, str(out)), scored, [task.result_column], [column], value=value)
         else:
             table.require_earlier_predictions([task.result_column])
-        source_name = f"{config.path or config.table} {value}"
-        choices = (version, served.int8, served.tolerant, served._options)
-        job = ScoringJob(source_name, served.registry.version(version).model_path, choices)
-        with ResumableScoring(job, model._scorer, score, str(out), table, options or {}) as scoring:
-            scored = copies.select(scored if task.reads_histories else scoring.run(features, scored))
-            if table is None:
-                rows = _write_parquet(scored, str(out), column, options or {})
-            else:
-                rows = _write_table(scored, features, table, delta)
+        if not task.reads_histories:
+            choices = (version, served.int8, served.tolerant, served._options)
+            model_path = served.registry.version(version).model_path
+            job = ScoringJob(f"{config.path or config.table} {value}", model_path, choices)
+            scoring = stack.enter_context(ResumableScoring(job, model._scorer, score, str(out), table, options or {}))
+            scored = scoring.run(features, scored)
+        scored = copies.select(scored)
+        if table is None:
+            rows = _write_parquet(scored, str(out), column, options or {})
+        else:
+            rows = _write_table(scored, features, table, delta)
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
