@@ -33,7 +33,7 @@ Results = Generator[tuple[pa.RecordBatch, pa.StructArray], None, None]  # input 
 
 @contextmanager
 def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, output: str) -> Iterator[Results]:
-    """Yield the results for all rows of `files`. The job's progress is deleted if the block ends without an error."""
+    """Yield an iterator of input batches with their predictions. On success, delete the stored predictions."""
     rows = sum(batch.num_rows for batch in files.batches()) if job and scorer.row_cost.is_expensive else 0
     progress = _open_progress(job, output) if job and rows >= MIN_ROWS else None
     if progress is None:
@@ -86,7 +86,7 @@ def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int
 
 
 def _continue_scoring(scorer: Scorer, parts: Iterator[pa.RecordBatch], rows: int, progress: Progress) -> Results:
-    """Yield the stored results up to the first part that has none, and then score and store the other parts."""
+    """Yield each batch with its predictions, reusing those of a stopped job until the first one is missing."""
     done = 0
     for part in parts:
         if (stored := _read_predictions(progress, _name_file(scorer, progress, part, done))) is None:

@@ -49,7 +49,7 @@ class RowCost:
         return self.is_pretrained or self.operations >= EXPENSIVE_OPERATIONS
 
     def estimate_operations(self, rows: int, chars: float) -> float:
-        """Return the operations on rows whose texts and `fixed_chars` add up to `chars` characters."""
+        """Estimate the operations to score `rows` rows. `chars` is their total text length, with `fixed_chars` each."""
         short_chars = self.fixed_chars + TOKEN_CHARS * SHORT_TEXT_TOKENS
         return self.operations * (chars / short_chars if self.text_chars else rows)
 
@@ -64,7 +64,7 @@ def estimate_encoder_cost(column: str, encoder: Encoder) -> RowCost:
 
 
 def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_operations: float) -> RowCost:
-    """Estimate the cost of scoring one row. `network_operations` excludes the frozen ones among the `encoders`."""
+    """Estimate the cost of scoring one row: the `network_operations` plus the operations of any frozen encoders."""
     kinds = select_pretrained(spec.columns)
     if not kinds:
         return RowCost(network_operations, decodes_image=spec.image != "none")

@@ -126,7 +126,7 @@ class _Demand(NamedTuple):
         return footprint.estimate(model, driver=self.has_driver, workers=self.workers, threads=self.threads)
 
     def has_headroom(self, microbatch_size: int) -> bool:
-        """Return whether the activations of such microbatches take at most `ACTIVATION_SHARE` of the rest."""
+        """Return whether the activations fit into `ACTIVATION_SHARE` of the memory that the model state leaves free."""
         needs = self.estimate(self.footprint.task.model, microbatch_size)
         activations = needs.pop("activations")
         return activations <= ACTIVATION_SHARE * (self.free - sum(needs.values()))
@@ -197,7 +197,7 @@ def _measure_demands(
     freeze: Sequence[str],
     callbacks: Sequence[Callback],
 ) -> Iterator[_Demand]:
-    """Yield the demand on each memory pool, or nothing if the fit is small."""
+    """Measure the free memory of each host or container. A fit below `MIN_CHECKED_BYTES` yields nothing."""
     frozen = frozenset(find_frozen_parameters(task, freeze))
     keeps_best = any(isinstance(c, BestModel) or getattr(c, "restore_best", False) for c in callbacks)
     footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)
