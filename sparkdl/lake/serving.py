@@ -193,7 +193,8 @@ def score_partition(
         features = source.read(manifest, needed)
         score = partial(_predict_with_version_column, version=version, model=model, options=score_options)
         scored = score(features)
-        if column not in scored.columns:  # the results have other rows than the input
+        keeps_input_rows = column in scored.columns
+        if not keeps_input_rows:
             partition = source.read(manifest, [value]).select(quote_column(config.partition).alias(column))
             scored = features = scored.crossJoin(F.broadcast(partition.limit(1)))
         copies.warn_about_changes(copies.select(scored), (), ())
@@ -202,7 +203,7 @@ def score_partition(
             require_earlier_predictions(locate(spark, str(out)), scored, [task.result_column], [column], value=value)
         else:
             table.require_earlier_predictions([task.result_column])
-        if not task.reads_histories:
+        if keeps_input_rows:  # by which the finished predictions are recognized
             choices = (version, served.int8, served.tolerant, served._options)
             model_path = served.registry.version(version).model_path
             job = ScoringJob(f"{config.path or config.table} {value}", model_path, choices)
