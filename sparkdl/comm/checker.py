@@ -11,7 +11,9 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds, list_schedule_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.errors import SparkdlError
 
 __all__ = [

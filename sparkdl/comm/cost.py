@@ -13,8 +13,9 @@ from math import sqrt
 from typing import NamedTuple
 
 from sparkdl.comm.arena_allreduce import _choose_shared_buffer_bytes
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
 from sparkdl.comm.topology import RankPlacement
+from sparkdl.core.interfaces import ScheduleStep
 
 
 class LinkCost(NamedTuple):

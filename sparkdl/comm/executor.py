@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, list_schedule_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
 from sparkdl.comm.transport.base import SendHandle, Transport
 from sparkdl.comm.transport.errors import NO_DATA, CommError, Op
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 from sparkdl.versions import add_note
 
 REDUCERS = {"sum": np.add, "max": np.maximum}

@@ -110,13 +110,14 @@ class WorkerSteps(StepRunner):
 
     # Whether all ranks complete the same steps with the same logs, and can report their state after any of them.
     runs_in_lockstep = False
+    _allreduce_algorithm = "ring"
 
     def __init__(self, context: WorkerContext) -> None:
         self.context = context
 
     def allreduce(self, vec: Array) -> None:
         """Sum vec (n,) over all ranks, in place. The training loop calls this method to reduce the metrics."""
-        allreduce(self.context.comm, vec)
+        allreduce(self.context.comm, vec, algorithm=self._allreduce_algorithm)
 
     def close(self, error: BaseException | None = None) -> None:
         """Release threads and additional process groups. After an error, notify the ranks waiting in them."""

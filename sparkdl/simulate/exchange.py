@@ -9,8 +9,8 @@ import numpy as np
 
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.schedules import chunk_bounds
-from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.comm.schedules.bruck import choose_allgather
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 from sparkdl.simulate.base import RawSimulationResult, SimulationInputs
 from sparkdl.simulate.collective import AllreduceSimulator, CollectiveScheduleSimulator, CollectiveSimulator
 

@@ -14,7 +14,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
+from sparkdl.core.interfaces import ScheduleStep
 from sparkdl.simulate.cluster import Cluster
 
 ROTATIONAL: tuple[CollectiveSchedule, ...] = (ring_schedule, segmented_ring_schedule)

@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Sequence
 
 from sparkdl._typing import Array
-from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 from sparkdl.simulate.cluster import Cluster
 
 

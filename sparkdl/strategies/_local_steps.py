@@ -15,11 +15,12 @@ from typing import Any
 
 from sparkdl._typing import Array
 from sparkdl.defaults.local_steps import EXACT_BITS, is_algorithm_specified
-from sparkdl.distributed.context import WorkerContext, WorkerSteps, split_rank_state
-from sparkdl.distributed.reduce.reduction import MEMORY, create_reducer
+from sparkdl.distributed.context import WorkerContext, split_rank_state
+from sparkdl.distributed.reduce.reduction import MEMORY, ReducerSteps
 from sparkdl.optim import Adam, AdamW, Muon
 from sparkdl.optim.muon import Ranks
 from sparkdl.strategies.replica_batches import grow_batches
+from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, StepVector, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
@@ -102,6 +103,11 @@ def keep_stored_embedding_updates(task: FitSpec) -> FitSpec:
     return replace(task, training=replace(task.training, embedding_updates=task.local_steps.embedding_updates))
 
 
+def describe_replicas(traits: StrategyTraits) -> StrategyTraits:
+    """Return the traits of a strategy whose workers train copies of the model, and rarely exchange them."""
+    return traits._replace(is_resizable=True, has_local_updates=True, exchange="rare", state="replicated")
+
+
 def drop_replicas(run: TrainState) -> None:
     """Forget the ranks' own weights, in place. Peers that resume after the driver has trained would restore them."""
     _, run.strategy_state = split_rank_state(run.strategy_state)
@@ -128,19 +134,15 @@ def warn_of_drift(task: FitSpec, replicas: int, period: int, derived_period: int
         )
 
 
-class ReplicaSteps(WorkerSteps):
+class ReplicaSteps(ReducerSteps):
     """Base class of training steps in which ranks have weights of their own, and `parameters` returns their mean.
 
     After `parameters`, all ranks hold the same lag of the moving average.
     """
 
     def __init__(self, context: WorkerContext, algorithm: str = "auto") -> None:
-        super().__init__(context)
-        self._reducer = create_reducer(algorithm, context)
+        super().__init__(context, algorithm)
         self._sums = StepVector.empty(context.task.model.layout, context.run.params.dtype)
-
-    def allreduce(self, vec: Array) -> None:
-        self._reducer.allreduce(vec)
 
     def reports_skipped_updates(self) -> bool:
         return True

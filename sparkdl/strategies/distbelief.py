@@ -68,6 +68,8 @@ class DistBelief(ModelParallel):
 class _ModelReplicaTrainer(WorkerSteps):
     """Training steps of a rank that runs part of the model and sends its gradients to parameter servers."""
 
+    _allreduce_algorithm = "tree"
+
     def connect(self, partitioning: Partitioning, servers: ParameterServer) -> None:
         """Connect to the adjacent pipeline stages and to the parameter servers. All ranks must call this."""
         context = self.context
@@ -84,9 +86,6 @@ class _ModelReplicaTrainer(WorkerSteps):
         self._passes = PipelineStageRunner(partitioning, stage, context, channels, lambda path: None)
         rank_groups = [grid.get_data_parallel_ranks(first) for first in range(width)]
         self._server_group = ParameterServerGroup(servers, context, rank_groups, stage.layout, self._compute_gradient)
-
-    def allreduce(self, vec: Array) -> None:
-        allreduce(self.context.comm, vec, algorithm="tree")
 
     def parameters(self) -> Array:
         return self._sync_replicated_parameters(self._server_group.pull_all_weights())

@@ -17,7 +17,7 @@ from sparkdl.comm import Transport, barrier
 from sparkdl.comm.transport.memory_sharing import shared_zeros
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps, allgather_numbers
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.reduce.reduction import create_reducer
+from sparkdl.distributed.reduce.reduction import ReducerSteps
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.errors import ConfigError
 from sparkdl.simulate import SimulatedHogwild, SimulatedStrategy
@@ -58,7 +58,7 @@ class Hogwild(PeerStrategy):
         return _HogwildTrainer(context)
 
 
-class _HogwildTrainer(AsyncWorkerTrainer):
+class _HogwildTrainer(ReducerSteps, AsyncWorkerTrainer):
     """Runs lock-free SGD on one rank. The weights and each worker's update count are in shared memory."""
 
     def __init__(self, context: WorkerContext) -> None:
@@ -66,7 +66,6 @@ class _HogwildTrainer(AsyncWorkerTrainer):
         super().__init__(context)
         params = context.run.params
         size = context.comm.size
-        self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(context.task.model.layout, params.dtype)
         counts_offset = -(-params.nbytes // 64) * 64
         memory = shared_zeros(context.comm, counts_offset + 8 * size)
@@ -83,9 +82,6 @@ class _HogwildTrainer(AsyncWorkerTrainer):
         if context.comm.rank == 0:
             self._weights[...] = params
         barrier(context.comm)
-
-    def allreduce(self, vec: Array) -> None:
-        self._reducer.allreduce(vec)
 
     def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         context = self.context

@@ -1,8 +1,7 @@
-"""Synchronous training through the driver, with one Spark job per step.
+"""The strategy that runs `core.tree_aggregate`.
 
-The driver broadcasts the weights, each worker sums the gradients of its rows, a tree of tasks reduces the sums, and the
-driver applies the update. Executors need no connections besides Spark's own. If the workers share negatives, an earlier
-job brings their embeddings to the driver, which computes the loss.
+If the workers share negatives, an earlier job of each step brings their embeddings to the driver, which computes the
+loss.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ import functools
 import math
 import operator
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -21,6 +20,7 @@ import numpy as np
 from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
+from sparkdl.core import tree_aggregate
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, POSITIVE, check_fields
@@ -53,6 +53,7 @@ DRIVER_BYTES_PER_S = 120e6
 STAGE_S = 0.1
 
 _T = TypeVar("_T")
+_StepInputs = tuple[BroadcastRef[Array], BroadcastRef[list[Array]] | None]  # the weights, and `dz` by shard
 
 
 @add_spare_property
@@ -96,79 +97,102 @@ class TreeAggregate(Strategy):
         train_through_driver(self, loop, shards, backend, functools.partial(self._run_epochs, loop, backend))
 
     def _run_epochs(self, loop: TrainingLoop, backend: Backend, shards: Shards) -> None:
-        task, run = loop.task, loop.run
+        with backend.share(loop.task) as shared:
+            loop.run_remaining_epochs(_TreeAggregateTrainer(self, loop, shards, backend, shared))
+
+
+class DriverSteps(StepRunner):
+    """Base class of trainers that keep the weights on the driver, and sum the workers' results in a tree."""
+
+    _depth = 1  # of the tree
+
+    def __init__(
+        self, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec], timeout_s: float
+    ) -> None:
+        self._loop = loop
+        self._shards = shards
+        self._backend = backend
+        self._task = task
+        self._pace = AdaptiveTimeout(timeout_s)
+        self._evaluation_pace = AdaptiveTimeout(timeout_s)
+
+    def evaluate(self, params: Array) -> Array:
+        return self._sum_over_shards(evaluate_shard, params, self._evaluation_pace).finalize_sums().metrics
+
+    def _sum_over_shards(self, fn: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout) -> PartialResult:
+        """Broadcast the weights, and sum `fn(task, weights, shard)` over the shards."""
+        with self._backend.share(params) as weights:
+            job = functools.partial(fn, self._task, weights)
+            return self._backend.tree_aggregate(self._shards, job, PartialResult.add_in_place, self._depth, pace)
+
+
+class _TreeAggregateTrainer(DriverSteps):
+    def __init__(
+        self, options: TreeAggregate, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
+    ) -> None:
+        super().__init__(loop, shards, backend, task, options.timeout_s)
         parts = len(shards.handles)
-        nbytes = StepVector.compute_buffer_length(task.model.layout) * run.params.itemsize
-        if task.training.virtual_workers is not None:
-            nbytes *= max(map(len, list_reduction_subtrees_by_rank(task.training.virtual_workers, parts)))
-        depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
-        with backend.share(task) as shared:
-            paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
-            overhead = JobOverheadMonitor.for_tree_aggregation(task, parts, backend.slots())
-            loop.run_remaining_epochs(_TreeAggregateTrainer(loop, shards, backend, shared, depth, *paces, overhead))
-
-
-@dataclass(frozen=True)
-class _TreeAggregateTrainer(StepRunner):
-    loop: TrainingLoop
-    shards: Shards
-    backend: Backend
-    task: BroadcastRef[FitSpec]
-    depth: int
-    pace: AdaptiveTimeout
-    evaluation_pace: AdaptiveTimeout
-    overhead: JobOverheadMonitor
-
-    @functools.cached_property
-    def _update_task(self) -> FitSpec:
-        return divide_orthogonalization(self.loop.task)
+        nbytes = StepVector.compute_buffer_length(loop.task.model.layout) * loop.run.params.itemsize
+        if (virtual_workers := loop.task.training.virtual_workers) is not None:
+            nbytes *= max(map(len, list_reduction_subtrees_by_rank(virtual_workers, parts)))
+        self._depth = options.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
+        self._overhead = JobOverheadMonitor.for_tree_aggregation(loop.task, parts, backend.slots())
+        self._update_task = divide_orthogonalization(loop.task)
+        self._gathers_negatives = shares_negatives(loop.task.model.loss) and parts > 1
+        self._compared: Array | None = None  # the metric sums of the step, if the driver computes its loss
 
     def step(self, epoch: int, index: int) -> StepResult:
-        loop = self.loop
-        started = time.perf_counter()
+        compute = functools.partial(_compute_gradient, self._task, epoch, index)
+        embed = functools.partial(_embed_rows, self._task, epoch, index)
+        update = functools.partial(self._update, time.perf_counter())
+        broadcast = functools.partial(self._broadcast, embed)
+        return tree_aggregate.step(self._loop.run.params, broadcast, compute, self._sum_gradients, update)
+
+    @contextmanager
+    def _broadcast(self, embed: Callable[..., Array], params: Array) -> Iterator[_StepInputs]:
+        """Broadcast the weights. With shared negatives, also broadcast the gradients of the rows' embeddings."""
+        loop = self._loop
         with loop.time_phase("job"), loop.save_if_failing(), ExitStack() as stack:
             with loop.time_phase("broadcast"):
-                params = stack.enter_context(self.backend.share(loop.run.params))
-            fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
-            compared = None
+                weights = stack.enter_context(self._backend.share(params))
+            dz = None
             if self._gathers_negatives:
-                parts = self._gather(functools.partial(_embed_rows, self.task, params, epoch, index), self.pace)
+                parts = self._gather(functools.partial(embed, weights), self._pace)
                 with np.errstate(all="ignore"):
-                    dz, compared = negatives.compare_rows(loop.task.metrics, np.concatenate(parts))
-                by_shard = np.split(dz, np.cumsum([len(rows) for rows in parts[:-1]]))
-                fn = functools.partial(fn, dz=stack.enter_context(self.backend.share(by_shard)))
-            plus = functools.partial(_add_gradients, self.task)
-            part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
+                    whole, self._compared = negatives.compare_rows(loop.task.metrics, np.concatenate(parts))
+                by_shard = np.split(whole, np.cumsum([len(rows) for rows in parts[:-1]]))
+                dz = stack.enter_context(self._backend.share(by_shard))
+            yield weights, dz
+
+    def _sum_gradients(self, compute: Callable[[ShardHandle], PartialResult]) -> PartialResult:
+        plus = functools.partial(_add_gradients, self._task)
+        total: PartialResult = self._backend.tree_aggregate(self._shards, compute, plus, self._depth, self._pace)
+        return total.finalize_sums()
+
+    def _update(self, started: float, part: PartialResult) -> StepResult:
+        loop = self._loop
         gradient = _wrap_gradient(loop.task, part)
-        if compared is not None:
-            gradient.sums.set_totals(*compared[:3])
-            part = part._replace(metrics=compared)
+        if self._compared is not None:
+            gradient.sums.set_totals(*self._compared[:3])
+            part = part._replace(metrics=self._compared)
         job_s = time.perf_counter() - started
         loop.run.record_job_usage(part.usage, job_s, kernels=part.kernels)
         with loop.time_phase("update"):
             sums = gradient.apply(self._update_task, loop.run)
-        self.overhead.record_step_time(job_s, part.work_s, loop.task.total_steps - loop.run.step)
+        self._overhead.record_step_time(job_s, part.work_s, loop.task.total_steps - loop.run.step)
         return StepResult(sums, part.metrics, part.profile, changed=part.rows)
 
     def evaluate(self, params: Array) -> Array:
-        with self.backend.share(params) as weights:
-            if self._gathers_negatives:
-                parts = self._gather(functools.partial(_evaluate_groups, self.task, weights), self.evaluation_pace)
-                rest = np.concatenate([rows for _, rows in parts])
-                return sum((sums for sums, _ in parts), negatives.evaluate_groups(self.loop.task.metrics, rest))
-            fn = functools.partial(evaluate_shard, self.task, weights)
-            part = self.backend.tree_aggregate(
-                self.shards, fn, PartialResult.add_in_place, self.depth, self.evaluation_pace
-            )
-            return part.finalize_sums().metrics
-
-    @property
-    def _gathers_negatives(self) -> bool:
-        return shares_negatives(self.loop.task.model.loss) and len(self.shards.handles) > 1
+        if not self._gathers_negatives:
+            return super().evaluate(params)
+        with self._backend.share(params) as weights:
+            parts = self._gather(functools.partial(_evaluate_groups, self._task, weights), self._evaluation_pace)
+        rest = np.concatenate([rows for _, rows in parts])
+        return sum((sums for sums, _ in parts), negatives.evaluate_groups(self._loop.task.metrics, rest))
 
     def _gather(self, fn: Callable[[ShardHandle], _T], pace: AdaptiveTimeout) -> list[_T]:
         """Return the results of `fn` in the order of the shards."""
-        results = self.backend.tree_aggregate(self.shards, lambda h: {h.part: fn(h)}, operator.or_, 1, pace)
+        results = self._backend.tree_aggregate(self._shards, lambda h: {h.part: fn(h)}, operator.or_, 1, pace)
         return [results[part] for part in sorted(results)]
 
 
@@ -193,13 +217,9 @@ def choose_tree_depth(num_partitions: int, nbytes: int, max_driver_bytes: int | 
 
 
 def _compute_gradient(
-    task: BroadcastRef[FitSpec],
-    params: BroadcastRef[Array],
-    epoch: int,
-    step: int,
-    shard: ShardHandle,
-    dz: BroadcastRef[list[Array]] | None = None,
+    task: BroadcastRef[FitSpec], epoch: int, step: int, inputs: _StepInputs, shard: ShardHandle
 ) -> PartialResult:
+    params, dz = inputs
     own = get_cached_shard_worker(task.value, shard)
     own.negatives = negatives.NegativeExchange(dz=None if dz is None else dz.value[shard.part])
     worker = wrap_if_virtual_workers_enabled(own)
@@ -208,7 +228,7 @@ def _compute_gradient(
 
 
 def _embed_rows(
-    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, shard: ShardHandle
+    task: BroadcastRef[FitSpec], epoch: int, step: int, params: BroadcastRef[Array], shard: ShardHandle
 ) -> Array:
     worker = get_cached_shard_worker(task.value, shard)
     batches = [worker.load_training_batch(index, epoch) for index in worker.rows.get_minibatch_indices(epoch, step)]

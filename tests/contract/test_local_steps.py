@@ -17,9 +17,9 @@ from sparkdl import nn, optim
 from sparkdl.backends import LocalBackend
 from sparkdl.comm import in_process_group
 from sparkdl.comm.gossip import Full, Ring
-from sparkdl.comm.gossip.exchange import Peers
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.config import SCHEMA
+from sparkdl.core.gossip import Peers
 from sparkdl.data import ShardReader
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, MultiSite, ParameterServer, Strategy

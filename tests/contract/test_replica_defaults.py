@@ -19,8 +19,8 @@ from sparkdl.apps.tabular import networks
 from sparkdl.backends import LocalBackend
 from sparkdl.comm import in_process_group
 from sparkdl.comm.compress import TopK
-from sparkdl.comm.gossip.exchange import Peers
 from sparkdl.comm.transport.in_process import InProcessTransport
+from sparkdl.core.gossip import Peers
 from sparkdl.errors import ConfigError
 from sparkdl.planner import planning
 from sparkdl.planner.scaling import ScalingEstimate

@@ -31,9 +31,9 @@ from sparkdl import nn
 from sparkdl.__main__ import main
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import base
-from sparkdl.backends.spark.classic.backend import tree_sum
 from sparkdl.cli import job
 from sparkdl.cli._output import PredictionOutputOptions
+from sparkdl.core.tree_aggregate import tree_sum
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.nn.zoo import cnn

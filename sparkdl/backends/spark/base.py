@@ -28,7 +28,6 @@ from sparkdl.backends.spark.partial_sums import (
     Gap,
     Plus,
     add_or_defer,
-    compute_fan_in,
     compute_or_skip,
     compute_selected,
     fill_gaps,
@@ -37,6 +36,7 @@ from sparkdl.backends.spark.partial_sums import (
 )
 from sparkdl.backends.spark.retained import RetainedArrays, share_remainder
 from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
+from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.materialize import SparkShards

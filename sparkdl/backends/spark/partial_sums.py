@@ -6,11 +6,11 @@ it, so no finished work is lost and the order of the additions stays the same.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import reduce
 from typing import Any, NamedTuple
 
+from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import ShardHandle, ShardMissing
 from sparkdl.data.spark.handles import exclude_modules_from_gc
 
@@ -64,11 +64,6 @@ def fill_gaps(total: Any, values: Mapping[int, Any], plus: Plus) -> Any:
     if isinstance(total, DeferredSum):
         return reduce(lambda a, b: add_or_defer(plus, a, b), (fill_gaps(term, values, plus) for term in total))
     return values.get(total.part, total) if isinstance(total, Gap) else total
-
-
-def compute_fan_in(count: int, depth: int) -> int:
-    """Return how many results each node of a tree over `count` shards adds."""
-    return max(2, math.ceil(math.pow(count, 1 / depth)))
 
 
 def plan_empty_tree(count: int, depth: int) -> DeferredSum:

@@ -11,10 +11,11 @@ from sparkdl._typing import Array
 from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import CompressionTraffic, Compressor, CompressorState, Segment, create_message_rng
 from sparkdl.comm.gossip.base import Topology
-from sparkdl.comm.gossip.exchange import Mixer, find_peers
+from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.weights import mixing_weights
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.metered import MeteredTransport
+from sparkdl.core.gossip import find_peers
 from sparkdl.errors import InvalidValueError
 
 
@@ -33,7 +34,7 @@ def gossip_average(t: Transport, topology: Topology, vec: Array, step: int, tag:
     Raises:
         CommError: If communication fails.
     """
-    Mixer([vec], tag=tag).mix(t, find_peers(t, topology, step))
+    Mixer([vec], tag=tag).mix(t, find_peers(topology, step, t.rank, t.size))
 
 
 def push_sum_average(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:

@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.gossip.exchange import Mixer, Peers
+from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.transport.base import Transport
+from sparkdl.core.gossip import Peers, compute_mixing_weight
 from sparkdl.fields import NATURAL, check_fields
 
 DONE, REQUEST = 0, 1
@@ -106,7 +107,7 @@ def serve_averaging_request(t: Transport, peer: int, vec: Array, lock: threading
 def start_exchange(t: Transport, peer: int, mix: Callable[[Transport, Peers], None], tag: int = 0) -> None:
     """Ask a passive rank for an exchange, and take part in the exchange with `mix`."""
     t.isend(peer, tag, np.array([REQUEST])).wait()
-    mix(t, Peers([peer], {peer: 0.5}))
+    mix(t, Peers([peer], {peer: compute_mixing_weight(1, 1)}))
     # The passive rank must have finished too before this rank may enter a collective.
     t.recv(peer, tag, np.empty(1, np.int64))
 
@@ -116,7 +117,7 @@ def answer_exchange(t: Transport, peer: int, mix: Callable[[Transport, Peers], N
     t.recv(peer, tag, request := np.empty(1, np.int64))
     if request[0] == DONE:
         return False
-    mix(t, Peers([peer], {peer: 0.5}))
+    mix(t, Peers([peer], {peer: compute_mixing_weight(1, 1)}))
     t.isend(peer, tag, request).wait()
     return True
 

@@ -11,6 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.transport.base import Transport
+from sparkdl.core.gossip import find_peers
 from sparkdl.errors import InvalidValueError
 
 WeightRule = Literal["metropolis", "column"]
@@ -46,13 +47,11 @@ def mixing_weights(
     Returns:
         The weights of the rank's own vector and of its sources.
     """
-    local = topology(step, rank, size)
-    degree = 1 + len(local.targets)
-    degrees = [1 + len(topology(step, source, size).targets) for source in local.sources]
+    peers = find_peers(topology, step, rank, size)
     if rule == "column":
-        return MixingWeights(1 / degree, tuple(1 / d for d in degrees))
-    sources = tuple(1 / max(degree, d) for d in degrees)
-    return MixingWeights(1 - sum(sources), sources)
+        own, *shares = (1 / (1 + len(topology(step, each, size).targets)) for each in (rank, *peers.weights))
+        return MixingWeights(own, tuple(shares))
+    return MixingWeights(1 - sum(peers.weights.values()), tuple(peers.weights.values()))
 
 
 def mixing_matrix(topology: Topology, size: int, step: int = 0, rule: WeightRule = "metropolis") -> Array:

@@ -5,12 +5,7 @@ from __future__ import annotations
 from sparkdl.comm.schedules.barrier import dissemination_schedule
 from sparkdl.comm.schedules.base import (
     CollectiveSchedule,
-    ReceiveMode,
-    Recv,
     RerootedSchedule,
-    ScheduleStep,
-    Send,
-    chunk_bounds,
     list_schedule_steps,
     restrict_schedule_to_ranks,
     shift_message_ranges,
@@ -19,9 +14,11 @@ from sparkdl.comm.schedules.base import (
 from sparkdl.comm.schedules.chain import chain_broadcast, chain_reduce, chain_schedule
 from sparkdl.comm.schedules.halving import NonPowerOfTwoSchedule, rabenseifner_schedule, recursive_doubling_schedule
 from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
-from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter, ring_schedule, segmented_ring_schedule
+from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter, segmented_ring_schedule
 from sparkdl.comm.schedules.star import star_schedule
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce, tree_schedule
+from sparkdl.core.interfaces import ReceiveMode, Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import chunk_bounds, ring_schedule
 
 __all__ = [
     "ALLREDUCE",

@@ -7,49 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import pairwise
-from typing import Literal, NamedTuple, Protocol
+from typing import Protocol
 
-ReceiveMode = Literal["copy", "reduce", "merge"]
-
-
-class Send(NamedTuple):
-    """An instruction to send elements [start, stop) of the vector to the rank `peer`."""
-
-    peer: int
-    start: int
-    stop: int
-
-
-class Recv(NamedTuple):
-    """An instruction to receive elements [start, stop) of the vector from the rank `peer`.
-
-    `how` = "copy" overwrites the local elements, and "reduce" applies op(local, incoming) on arrival. "merge" waits for
-    the step's sends and then applies op(lower rank's data, higher rank's data), so two ranks that exchange the same
-    slice get bitwise identical results.
-    """
-
-    peer: int
-    start: int
-    stop: int
-    how: ReceiveMode = "copy"
-
-
-class ScheduleStep(NamedTuple):
-    """One step of a collective algorithm: the sends and the ordered receives that a rank performs concurrently.
-
-    A receive may target elements that are being sent only in "merge" mode, which waits for the sends to finish. Two
-    receives may target the same elements only if both use "reduce" mode or both use "merge" mode (see `Recv`).
-    """
-
-    sends: tuple[Send, ...] = ()
-    recvs: tuple[Recv, ...] = ()
-
-    @property
-    def messages(self) -> list[Send | Recv]:
-        """The step's sends, followed by its receives."""
-        return [*self.sends, *self.recvs]
+from sparkdl.core.interfaces import ReceiveMode as ReceiveMode
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import chunk_bounds
 
 
 class CollectiveSchedule(Hashable, Protocol):
@@ -65,20 +28,6 @@ class CollectiveSchedule(Hashable, Protocol):
     """
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]: ...
-
-
-@lru_cache(maxsize=64)
-def chunk_bounds(count: int, size: int) -> tuple[int, ...]:
-    """Split a vector into chunks whose lengths differ by at most one.
-
-    Args:
-        count: Number of elements.
-        size: Number of chunks.
-
-    Returns:
-        The size + 1 chunk boundaries.
-    """
-    return tuple(count * i // size for i in range(size + 1))
 
 
 def split_range(start: int, stop: int, segment: int) -> list[tuple[int, int]]:

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds
+from sparkdl.comm.schedules.base import CollectiveSchedule
 from sparkdl.comm.schedules.ring import RingAllgather
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import chunk_bounds
 
 SHORT_CHUNK_BYTES = 1 << 10  # longer chunks go around the ring, which crosses between hosts least often
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import zip_longest
 
-from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, split_range
+from sparkdl.comm.schedules.base import split_range
+from sparkdl.core.interfaces import ReceiveMode, Recv, ScheduleStep, Send
 
 
 def _iter_receive_and_forward_steps(

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from sparkdl.comm.schedules import base
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import chunk_bounds
 
 
 @dataclass(frozen=True)
@@ -28,7 +30,7 @@ class NonPowerOfTwoSchedule:
 
     core: base.CollectiveSchedule
 
-    def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[base.ScheduleStep]:
+    def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
         """Yield one rank's sends and receives in this collective, step by step.
 
         Args:
@@ -39,28 +41,28 @@ class NonPowerOfTwoSchedule:
         """
         folded = 2 * (size - (1 << (size.bit_length() - 1)))
         if rank < folded and rank % 2 == 0:
-            yield base.ScheduleStep(sends=(base.Send(rank + 1, 0, count),))
-            yield base.ScheduleStep(recvs=(base.Recv(rank + 1, 0, count),))
+            yield ScheduleStep(sends=(Send(rank + 1, 0, count),))
+            yield ScheduleStep(recvs=(Recv(rank + 1, 0, count),))
             return
         if rank < folded:
-            yield base.ScheduleStep(recvs=(base.Recv(rank - 1, 0, count, "reduce"),))
+            yield ScheduleStep(recvs=(Recv(rank - 1, 0, count, "reduce"),))
         members = [*range(1, folded, 2), *range(folded, size)] if folded else range(size)
         yield from base.restrict_schedule_to_ranks(members, self.core, rank, count, segment)
         if rank < folded:
-            yield base.ScheduleStep(sends=(base.Send(rank - 1, 0, count),))
+            yield ScheduleStep(sends=(Send(rank - 1, 0, count),))
 
 
-def _iter_recursive_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[base.ScheduleStep]:
+def _iter_recursive_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     bit = 1
     while bit < size:
-        yield base.ScheduleStep((base.Send(rank ^ bit, 0, count),), (base.Recv(rank ^ bit, 0, count, "merge"),))
+        yield ScheduleStep((Send(rank ^ bit, 0, count),), (Recv(rank ^ bit, 0, count, "merge"),))
         bit <<= 1
 
 
-def _iter_halving_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[base.ScheduleStep]:
+def _iter_halving_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     # Start with the nearest partner, as recursive doubling does. Both then use the same summation order, and the
     # longest messages go between neighbours, which often share a host.
-    bounds = base.chunk_bounds(count, size)
+    bounds = chunk_bounds(count, size)
     chunks, at, bit = size, 0, 1  # this rank works on chunks [at, at + chunks)
     rounds = []
     while bit < size:
@@ -69,9 +71,9 @@ def _iter_halving_doubling_steps(rank: int, size: int, count: int, segment: int)
         rounds.append((rank ^ bit, bounds[keep], bounds[keep + chunks], bounds[give], bounds[give + chunks]))
         at, bit = keep, bit << 1
     for peer, a, b, c, d in rounds:
-        yield base.ScheduleStep((base.Send(peer, c, d),), (base.Recv(peer, a, b, "reduce"),))
+        yield ScheduleStep((Send(peer, c, d),), (Recv(peer, a, b, "reduce"),))
     for peer, a, b, c, d in reversed(rounds):
-        yield base.ScheduleStep((base.Send(peer, a, b),), (base.Recv(peer, c, d),))
+        yield ScheduleStep((Send(peer, a, b),), (Recv(peer, c, d),))
 
 
 recursive_doubling_schedule = NonPowerOfTwoSchedule(_iter_recursive_doubling_steps)

@@ -10,6 +10,8 @@ from sparkdl.comm.schedules.halving import rabenseifner_schedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
 from sparkdl.comm.topology import RankPlacement
+from sparkdl.core.interfaces import ScheduleStep
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.errors import InvalidValueError
 
 
@@ -41,7 +43,7 @@ class HierarchicalSchedule:
                 f"leaders must be between 1 and {limit}, the number of ranks on the smallest host; got {self.leaders}"
             )
 
-    def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[base.ScheduleStep]:
+    def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
         """Yield one rank's sends and receives in this collective, step by step.
 
         Args:
@@ -55,7 +57,7 @@ class HierarchicalSchedule:
                 f"The rank-to-host assignment `hosts` must describe all {size} ranks; got {len(self.hosts.groups)}"
             )
         host = self.hosts.get_colocated_ranks(rank)
-        bounds = base.chunk_bounds(count, self.leaders)
+        bounds = chunk_bounds(count, self.leaders)
         gather: base.CollectiveSchedule = tree_reduce
         spread: base.CollectiveSchedule = tree_broadcast
         if self.leaders > 1:

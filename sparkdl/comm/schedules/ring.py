@@ -1,10 +1,4 @@
-"""Ring collectives, in which each rank talks to its two neighbors and all links carry the same load.
-
-In an allreduce, each rank sends less than twice the vector. That suits steps that bandwidth limits, but the 2 (P - 1)
-rounds are slow for many ranks.
-
-Patarasuk, Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations" (2009).
-"""
+"""The phases of `core.ring_allreduce` as collectives of their own, and a pipelined variant of the ring."""
 
 from __future__ import annotations
 
@@ -12,7 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 
-from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, chunk_bounds
+from sparkdl.core.interfaces import ReceiveMode, Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import allgather, chunk_bounds, reduce_scatter
+from sparkdl.core.ring_allreduce import ring_schedule as ring_schedule
 
 
 @dataclass(frozen=True)
@@ -34,13 +30,7 @@ class RingReduceScatter:
             count: Number of elements in the vector.
             segment: Ignored, because this algorithm is not pipelined.
         """
-        bounds = self.bounds or chunk_bounds(count, size)
-        right, left = (rank + 1) % size, (rank - 1) % size
-        # Chunk r - 1 - s leaves right while r - 2 - s arrives from left, so they never alias.
-        for s in range(size - 1):
-            out, into = (rank - 1 - s) % size, (rank - 2 - s) % size
-            send = Send(right, bounds[out], bounds[out + 1])
-            yield ScheduleStep((send,), (Recv(left, bounds[into], bounds[into + 1], "reduce"),))
+        return reduce_scatter(rank, size, self.bounds or chunk_bounds(count, size))
 
 
 @dataclass(frozen=True)
@@ -62,28 +52,7 @@ class RingAllgather:
             count: Number of elements in the vector.
             segment: Ignored, because this algorithm is not pipelined.
         """
-        bounds = self.bounds or chunk_bounds(count, size)
-        right, left = (rank + 1) % size, (rank - 1) % size
-        for s in range(size - 1):
-            out, into = (rank - s) % size, (rank - 1 - s) % size
-            yield ScheduleStep(
-                (Send(right, bounds[out], bounds[out + 1]),), (Recv(left, bounds[into], bounds[into + 1]),)
-            )
-
-
-def ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's sends and receives for a ring allreduce.
-
-    Each rank sends 2 (size - 1) / size times the vector's length.
-
-    Args:
-        rank: The rank whose sends and receives to yield.
-        size: Number of ranks.
-        count: Number of elements in the vector.
-        segment: Ignored, because this algorithm is not pipelined.
-    """
-    yield from RingReduceScatter()(rank, size, count, segment)
-    yield from RingAllgather()(rank, size, count, segment)
+        return allgather(rank, size, self.bounds or chunk_bounds(count, size))
 
 
 def segmented_ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:

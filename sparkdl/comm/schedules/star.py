@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
+from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 
 
 def star_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:

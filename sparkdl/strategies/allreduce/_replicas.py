@@ -1,7 +1,8 @@
-"""Resuming allreduce from a surviving rank, which holds the same training state as the lost one."""
+"""Steps in which all ranks apply the same update, so that a fit can resume from the state of any survivor."""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Mapping
 from functools import partial
 
@@ -10,17 +11,24 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import broadcast
 from sparkdl.comm.collectives import allgatherv
-from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.core import ring_allreduce
+from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.recovery import SurvivorStates
+from sparkdl.distributed.reduce.reduction import ReducerSteps
+from sparkdl.nn import CommunicationHooks
 from sparkdl.nn.losses.contrastive import shares_negatives
-from sparkdl.train import StepStats, TrainState
+from sparkdl.optim.muon import Ranks
+from sparkdl.strategies._core_steps import CoreSteps
+from sparkdl.train import StepStats, StepVector, TrainState
+from sparkdl.train.divided_muon import divide_orthogonalization
+from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.state import StateSnapshot
 from sparkdl.train.step.negatives import NegativeExchange, evaluate_groups, evaluate_whole_groups
 
 LOSS_SUMS = slice(3)  # the loss, sample weight and row count, with which the sums of a `MetricSet` begin
 
 
-class LockstepSteps(WorkerSteps):
+class LockstepSteps(ReducerSteps):
     """Base class of the allreduce steps.
 
     If `is_replicated`, every rank holds the whole training state. A step must then finish communicating before it
@@ -31,8 +39,8 @@ class LockstepSteps(WorkerSteps):
     runs_in_lockstep = True
     _global_sums = LOSS_SUMS
 
-    def __init__(self, context: WorkerContext, is_replicated: bool = False) -> None:
-        super().__init__(context)
+    def __init__(self, context: WorkerContext, algorithm: str, is_replicated: bool) -> None:
+        super().__init__(context, algorithm)
         self._is_replicated = is_replicated and context.comm.size > 1
         allgather = partial(allgatherv, context.comm)
         context.worker.negatives = NegativeExchange(context.comm.rank, allgather, self.allreduce)
@@ -68,10 +76,37 @@ class LockstepSteps(WorkerSteps):
             run.step_in_epoch = run.steps_per_epoch
         return run.snapshot().arrays
 
-    def _record_global_loss(self, metrics: Array, stats: StepStats) -> None:
-        """Put the loss of all ranks into this rank's metric sums of a step, so that no rank's share can be lost."""
-        if self._is_replicated:
-            metrics[LOSS_SUMS] = stats.loss, stats.weight, stats.rows
+
+class AllReduceSteps(LockstepSteps, CoreSteps):
+    """Base class of the trainers that run `core.ring_allreduce.step`. Each subclass has its own `reduce_gradient`."""
+
+    def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext, is_replicated: bool) -> None:
+        super().__init__(context, algorithm, is_replicated)
+        self._exchange = self if isinstance(self, EmbeddingExchange) else None
+        if self._exchange is None:  # the ranks of a host may share this buffer's memory
+            length = StepVector.compute_buffer_length(context.task.model.layout)
+            values = self._reducer.allocate_shared_zeros(length, context.run.params.dtype)
+            self._sums = StepVector.wrap_array(context.task.model.layout, values)
+        ranks = Ranks(context.comm.rank, context.comm.size, self.allreduce)
+        self._update_task = divide_orthogonalization(context.task, ranks)
+        context.worker.exchange = CommunicationHooks(allreduce=self.allreduce if sync_batch_norm else None)
+
+    @abstractmethod
+    def reduce_gradient(self, own: StepGradient) -> StepGradient:
+        """Sum the gradients of all ranks, and return the part that this rank applies."""
+
+    def close(self, error: BaseException | None = None) -> None:
+        self.context.worker.exchange = CommunicationHooks()
+
+    def _run_step(self, epoch: int, index: int) -> StepStats:
+        compute = partial(self._compute_gradient, self._exchange, epoch, index)
+        stats = ring_allreduce.step(compute, partial(self._sum_gradients, self.reduce_gradient), self._update)
+        if self._is_replicated:  # with the loss of all ranks in each rank's sums, no rank's share can be lost
+            self._part.metrics[LOSS_SUMS] = stats.loss, stats.weight, stats.rows
+        return stats
+
+    def _update(self, total: StepGradient) -> StepStats:
+        return total.apply(self._update_task, self.context.run)
 
 
 def restore_from_replica(run: TrainState, survivors: SurvivorStates) -> bool:

@@ -13,7 +13,7 @@ from itertools import pairwise
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import allgather, allreduce, chunk_bounds
+from sparkdl.comm import allgather, chunk_bounds
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies.allreduce._replicas import LockstepSteps
@@ -41,13 +41,10 @@ class VirtualWorkerTrainer(LockstepSteps):
     _global_sums = slice(None)  # each step adds the metrics along the same tree
 
     def __init__(self, context: WorkerContext) -> None:
-        super().__init__(context, is_replicated=True)
+        super().__init__(context, "tree", is_replicated=True)
         self._virtual = VirtualWorkers(context.worker)
         self._count = context.task.training.virtual_workers or 1
         self._roots = list_reduction_subtrees_by_rank(self._count, context.comm.size)
-
-    def allreduce(self, vec: Array) -> None:
-        allreduce(self.context.comm, vec, algorithm="tree")
 
     def step(self, epoch: int, index: int) -> StepResult:
         context, started = self.context, time.perf_counter()

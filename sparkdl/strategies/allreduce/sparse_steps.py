@@ -10,7 +10,6 @@ shorten that work. From `MIN_RANKS_FOR_OWNERS` ranks on, each row is therefore u
 from __future__ import annotations
 
 import math
-import time
 from dataclasses import replace
 
 import numpy as np
@@ -18,20 +17,15 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import allgatherv, recursive_doubling_allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps, gather_rank_state, split_rank_state
-from sparkdl.distributed.reduce.reduction import create_reducer
-from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.blocks import norm
-from sparkdl.optim.muon import Ranks
-from sparkdl.strategies.allreduce._replicas import LockstepSteps
+from sparkdl.strategies.allreduce._replicas import AllReduceSteps
 from sparkdl.strategies.allreduce.sharded_embeddings import (
     RoundRobinEmbeddingSharding,
     ShardedEmbeddingLookup,
     _read_rows,
     _write_rows,
 )
-from sparkdl.train import StepResult
-from sparkdl.train.divided_muon import divide_orthogonalization
-from sparkdl.train.read_ahead import read_ahead
+from sparkdl.train import StepStats
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
@@ -49,37 +43,17 @@ def _create_embedding_trainer(
     return ReplicatedEmbeddingTrainer(algorithm, sync_batch_norm, context)
 
 
-class _BaseEmbeddingTrainer(LockstepSteps, EmbeddingExchange):
+class _BaseEmbeddingTrainer(AllReduceSteps, EmbeddingExchange):
     """A synchronous training step with sparse embedding updates. Subclasses implement the exchange."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
-        super().__init__(context, is_replicated=isinstance(self, ReplicatedEmbeddingTrainer))
-        self._reducer = create_reducer(algorithm, context)
-        ranks = Ranks(context.comm.rank, context.comm.size, self.allreduce)
-        self._update_task = divide_orthogonalization(context.task, ranks)
-        context.worker.exchange = CommunicationHooks(allreduce=self.allreduce if sync_batch_norm else None)
+        super().__init__(algorithm, sync_batch_norm, context, isinstance(self, ReplicatedEmbeddingTrainer))
 
-    def allreduce(self, vec: Array) -> None:
-        self._reducer.allreduce(vec)
-
-    def close(self, error: BaseException | None = None) -> None:
-        self.context.worker.exchange = CommunicationHooks()
-
-    def step(self, epoch: int, index: int) -> StepResult:
-        context = self.context
-        started = time.perf_counter()
-        read_s = read_ahead(context.worker, epoch, index)
-        part, own, pull_s = context.worker.compute_step_gradient(self, context.run.params, epoch, index)
-        own.sums.request_stop(context.stop_request is not None)
-        sent = time.perf_counter()
-        total = self.reduce_gradient(own)
-        exposed_s = pull_s + time.perf_counter() - sent
-        summary = total.apply(self._update_task, context.run)
-        self._record_global_loss(part.metrics, summary)
-        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
-        context.stop_if_requested(total.sums.num_stop_requests)
+    def _update(self, total: StepGradient) -> StepStats:
+        stats = super()._update(total)
         assert total.working is not None
-        return StepResult(summary, part.metrics, part.profile, changed=self._record_update(total.working.rows))
+        self._changed_rows = self._record_update(total.working.rows)
+        return stats
 
     def _record_update(self, rows: Array) -> Array | None:
         """Note that a step has changed these rows of this rank's tables, and return its `StepResult.changed`."""

@@ -1,11 +1,11 @@
-"""Model averaging among peers: every rank takes local steps, and an allreduce ends each round."""
+"""The trainer that runs `core.model_averaging` among peers, with an allreduce at the end of each round."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +17,7 @@ from sparkdl.comm.compress import BFloat16, Compressor, Uncompressed, compressed
 from sparkdl.comm.compress.stochastic import ScatteredQSGD
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.subgroup import Subgroup
+from sparkdl.core import model_averaging, ring_allreduce
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import (
@@ -26,6 +27,7 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.optim import Elastic, OuterOptimizer
 from sparkdl.optim.muon import Ranks
+from sparkdl.strategies._core_steps import CoreSteps
 from sparkdl.strategies._local_steps import SHARED_WEIGHTS, STATE_BITS, ReplicaSteps, adapt_to_replicas
 from sparkdl.strategies.averaging.driver import get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import (
@@ -33,8 +35,7 @@ from sparkdl.strategies.averaging.rounds import (
     ChangedEmbeddingRowTracker,
     compute_mean_learning_rate,
 )
-from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepResult, StepStats, apply_update
-from sparkdl.train.read_ahead import read_ahead
+from sparkdl.train import EmbeddingWorkingSet, StepStats
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.weight_average import select_average, without_average
 
@@ -94,7 +95,7 @@ class _Members(EmbeddingExchange):
             allreduce(self._comm, vec, algorithm="shared")  # or by messages, where the ranks share no memory
 
 
-class PeerAveragingTrainer(ReplicaSteps):
+class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
     """Local SGD with periodic parameter averaging, on one rank.
 
     `_shared` holds the last averaged parameters. `_weight` is the weighted count of the samples trained on since then.
@@ -118,12 +119,16 @@ class PeerAveragingTrainer(ReplicaSteps):
         without_ema = replace(task, training=replace(task.training, ema_decay=None))
         self._local_task = adapt_to_replicas(without_ema, self._replicas, self._members.ranks)
         self._compressed: CompressedGradientReducer | None = None
+        self._sum_state = self._choose_sum(max(strategy.bits, STATE_BITS))
+        self._sum_changes = self._choose_sum(strategy.bits)
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
-            self._compressed = CompressedGradientReducer(
-                strategy.compressor, summed, run.params.dtype, task.training.seed
-            )
-            restore_compressor_states(self._compressed.compressor_states, context)
+            compressed = CompressedGradientReducer(strategy.compressor, summed, run.params.dtype, task.training.seed)
+            restore_compressor_states(compressed.compressor_states, context)
+            self._compressed = compressed
+            self._sum_changes = lambda change: compressed.sum_over_ranks(change, run.step)
+        if strategy.compressor != Uncompressed() or strategy.bits != EXACT_BITS:
+            self._sum_changes = partial(self._sum_with_exact_buffers, self._sum_changes)
         self._outer = get_outer_optimizer_state(strategy.outer, run, self._m)
         self._shared = run.strategy_state.setdefault(SHARED_WEIGHTS, run.params.copy())
         self._weight = np.zeros(1)
@@ -138,22 +143,22 @@ class PeerAveragingTrainer(ReplicaSteps):
         if task.sparse_embeddings is not None and strategy.elastic is None and self._compressed is None:
             self._changed = ChangedEmbeddingRowTracker(task.model, task.sparse_embeddings, run.params, self._shared)
 
-    def step(self, epoch: int, index: int) -> StepResult:
-        context = self.context
-        run = self.context.run
-        started = time.perf_counter()
-        read_s = read_ahead(context.worker, epoch, index)
-        changed: Array | None = None
-        if run.step < self._strategy.start_step:
-            part = context.worker.gradient(run.params, epoch, index, self._sums)
-            summary, stop_requests, exposed_s = self._step_synchronously()
-        else:
-            part, summary = self._step_locally(epoch, index)
-            stop_requests, exposed_s = self._average_weights_if_due(index)
-            changed = None if self._changed is None else self._changed.rows
-        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
-        context.stop_if_requested(stop_requests)
-        return StepResult(summary, part.metrics, part.profile, changed=changed)
+    def _run_step(self, epoch: int, index: int) -> StepStats:
+        task = self.context.task
+        step = self.context.run.step
+        if step < self._strategy.start_step:
+            compute = partial(self._compute_gradient, None, epoch, index)
+            allreduce = partial(self._sum_gradients, self._allreduce_gradient)
+            return ring_allreduce.step(compute, allreduce, self._update_synchronously)
+        # The moving average advances only with a round. If there is one, rounds therefore also end with each epoch.
+        t = index if task.training.ema_decay else step
+        steps = range(max(step - t % self._strategy.period, self._strategy.start_step), step + 1)
+        period = 1 if task.training.ema_decay and index + 1 == task.steps_per_epoch else self._strategy.period
+        compute = partial(self._compute_gradient, None if self._changed is None else self._members, epoch, index)
+        end_round = partial(self._communicate, self._end_round, steps)
+        stats = model_averaging.step(compute, self._update_replica, end_round, t, period)
+        self._changed_rows = None if self._changed is None else self._changed.rows
+        return stats._replace(rows=task.count_rows_in_step(index))
 
     def parameters(self) -> Array:
         """Return the weighted average of all workers' parameters, or the center variable of elastic averaging."""
@@ -193,66 +198,49 @@ class PeerAveragingTrainer(ReplicaSteps):
         slots = {f"opt/{name}": slot for name, slot in without_average(self.context.run.opt_state).items()}
         return {"params": self.context.run.params, "gained": self._weight, **slots}
 
-    def _step_synchronously(self) -> tuple[StepStats, float, float]:
-        """Allreduce the gradients and apply them, as in the warm-up before local SGD starts.
+    def _allreduce_gradient(self, own: StepGradient) -> StepGradient:
+        """Sum the gradients of all ranks, in the warm-up before local SGD starts."""
+        self.allreduce(own.sums.values)
+        return own
 
-        Return the step's statistics, the number of ranks that request a stop, and the seconds spent communicating.
-        """
+    def _update_synchronously(self, total: StepGradient) -> StepStats:
         context = self.context
-        sums = self._sums
-        started = time.perf_counter()
-        sums.request_stop(context.stop_request is not None)
-        self.allreduce(sums.values)
-        exposed_s = time.perf_counter() - started
         skipped = context.run.skipped
-        summary = apply_update(context.task, context.run, sums)
+        stats = total.apply(context.task, context.run)
         if context.comm.rank:  # a skipped synchronous step counts once
             context.run.skipped = skipped
         self._shared[...] = context.run.params
-        return summary, sums.num_stop_requests, exposed_s
+        return stats
 
-    def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
-        """Train this rank's replica on one minibatch, updating embedding tables sparsely if enabled."""
+    def _update_replica(self, own: StepGradient) -> StepStats:
+        """Update this rank's replica with the gradients of the ranks that share the replica."""
         task = self._local_task
-        run = self.context.run
-        exchange = None if self._changed is None else self._members
-        part, own, _ = self.context.worker.compute_step_gradient(exchange, run.params, epoch, index, self._sums)
         self._weight += task.divisor(own.sums.sample_weight_sum, own.sums.num_rows)
         if self._changed is not None and own.working is not None:
             self._changed.add(own.working)
-        summary = self._members.reduce_gradient(own).apply(task, run)
-        return part, summary._replace(rows=task.count_rows_in_step(index))
+        return self._members.reduce_gradient(own).apply(task, self.context.run)
 
-    def _find_finished_round(self, index: int) -> range:
-        """Return the steps of the round that the step at position `index` of the epoch has finished, if any.
-
-        The moving average advances only with a round. If there is one, rounds therefore also end with each epoch.
-        """
-        task = self.context.task
-        step = self.context.run.step
-        period = self._strategy.period
-        length = 1 + (index if task.training.ema_decay else step - 1) % period
-        if length < period and not (task.training.ema_decay and index + 1 == task.steps_per_epoch):
-            return range(0)
-        return range(max(step - length, self._strategy.start_step), step)
-
-    def _average_weights_if_due(self, index: int) -> tuple[float, float]:
-        """Average the workers' weights if the step at position `index` of the epoch has finished a round.
-
-        Return the number of ranks that request a stop and the seconds spent communicating.
-        """
+    def _end_round(self, steps: range) -> None:
+        """Combine the workers' weights, buffers and optimizer state after `steps`, in place. Collective."""
         strategy = self._strategy
         run = self.context.run
-        if not (steps := self._find_finished_round(index)):
-            return 0.0, 0.0
-        started = time.perf_counter()
-        sample_fraction, stop_requests = self._sync_sample_fraction_and_stop_requests()
+        sample_fraction, self._stop_requests = self._sync_sample_fraction_and_stop_requests()
         slots = {} if strategy.optimizer_state == "keep" else without_average(run.opt_state)
         whole = AveragingRoundState(
             run.params, self._shared, self._outer, slots, self._m, select_average(run.opt_state)
         )
         with self._select_changed_rows(whole) as weights, weights.track_moving_average(self.context.task, steps):
-            self._apply_averaging_round(weights, sample_fraction, steps)
+            m = weights.trainable
+            self._distance = float(np.linalg.norm(weights.params[:m] - weights.shared[:m]))
+            own_buffers = weights.params[m:].copy()
+            if strategy.elastic is None:
+                lr = compute_mean_learning_rate(self.context.task, run, steps)
+                outer_step = partial(weights.step_outer, strategy.outer, lr, self._replicas)
+                model_averaging.average(weights.params, weights.shared, sample_fraction, self._sum_changes, outer_step)
+            else:
+                self._pull_toward_center(strategy.elastic, weights, sample_fraction)
+            weights.params[m:] = weights.shared[m:] if strategy.statistics == "average" else own_buffers
+            self._merge_optimizer_state(weights.slots, sample_fraction)
         if self._changed is not None:
             self._changed.clear()
             if strategy.optimizer_state == "reset" and not self._rounds_made:
@@ -265,7 +253,6 @@ class PeerAveragingTrainer(ReplicaSteps):
         if strategy.elastic is None and strategy.statistics == "average":
             self._mean = self._shared
             self._mean_step = run.step
-        return stop_requests, time.perf_counter() - started
 
     def _select_changed_rows(self, whole: AveragingRoundState) -> AbstractContextManager[AveragingRoundState]:
         """Return a context with `whole`, less the embedding rows that no rank changed. All ranks must call this."""
@@ -285,56 +272,28 @@ class PeerAveragingTrainer(ReplicaSteps):
         total, stop_requests = totals.tolist()
         return (float(self._weight[0]) / total if total else 1 / self.context.comm.size), stop_requests
 
-    def _apply_averaging_round(self, weights: AveragingRoundState, sample_fraction: float, steps: range) -> None:
-        """Combine the workers' weights, buffers and optimizer state at the end of a round, in place. Collective.
-
-        `sample_fraction` is this rank's coefficient in the averages: its fraction of the round's total sample weight.
-        """
-        strategy = self._strategy
-        m = weights.trainable
-        change = weights.params - weights.shared
-        self._distance = float(np.linalg.norm(change[:m]))
-        change *= sample_fraction
-        if strategy.elastic is None:
-            self._average(weights, change, steps)
-        else:
-            self._pull_toward_center(strategy.elastic, weights, change)
-        if strategy.statistics == "average":
-            weights.params[m:] = weights.shared[m:]
-        self._merge_optimizer_state(weights.slots, sample_fraction)
-
-    def _average(self, weights: AveragingRoundState, change: Array, steps: range) -> None:
-        """Set all workers' weights to their mean, in place. The ranks' weighted changes sum to the mean change."""
-        self._allreduce_parameter_changes(change, weights.trainable)
-        lr = compute_mean_learning_rate(self.context.task, self.context.run, steps)
-        weights.apply_mean_change(change, self._strategy.outer, lr, self._replicas)
-
-    def _pull_toward_center(self, elastic: Elastic, weights: AveragingRoundState, change: Array) -> None:
+    def _pull_toward_center(self, elastic: Elastic, weights: AveragingRoundState, sample_fraction: float) -> None:
         """Move the workers and the center toward each other, in place. The workers' weights stay different."""
         m = weights.trainable
         pull = elastic.pull_toward_center(weights.params[:m], weights.shared[:m], self._replicas)
         pull /= self._members.ranks.size  # each replica pulls once
         self.allreduce(pull)
-        self.allreduce(change[m:])
+        self.allreduce(change := (weights.params[m:] - weights.shared[m:]) * sample_fraction)
         weights.shared[:m] += pull
-        weights.shared[m:] += change[m:]
+        weights.shared[m:] += change
 
-    def _allreduce_parameter_changes(self, delta: Array, trainable: int) -> None:
-        """Sum the changes over all ranks, in place. Buffers are never compressed."""
-        if self._compressed is None and self._strategy.bits == EXACT_BITS:
-            self.allreduce(delta)
-            return
-        if self._compressed is None:
-            self._allreduce_in_bits(delta[:trainable], self._strategy.bits)
-        else:
-            self._compressed.sum_over_ranks(delta[:trainable], self.context.run.step)
-        self.allreduce(delta[trainable:])
-
-    def _allreduce_in_bits(self, vec: Array, bits: int) -> None:
+    def _choose_sum(self, bits: int) -> Callable[[Array], None]:
+        """Return the function that sums a vector over all ranks in place, with messages of `bits` bits per value."""
         if bits == EXACT_BITS:
-            self.allreduce(vec)
-        else:
-            self._members.sum_quantized(vec, QUANTIZERS[bits], self.context.task.training.seed, self.context.run.step)
+            return self.allreduce
+        seed = self.context.task.training.seed
+        return lambda vec: self._members.sum_quantized(vec, QUANTIZERS[bits], seed, self.context.run.step)
+
+    def _sum_with_exact_buffers(self, sum_weights: Callable[[Array], None], change: Array) -> None:
+        """Sum the changes over all ranks in place, and use the lossy `sum_weights` only for the trainable ones."""
+        m = change.size - (self.context.task.model.layout.size - self._m)
+        sum_weights(change[:m])
+        self.allreduce(change[m:])
 
     def _merge_optimizer_state(self, state: Mapping[str, Array], sample_fraction: float) -> None:
         """Reset or average the local optimizer state, in place."""
@@ -344,4 +303,4 @@ class PeerAveragingTrainer(ReplicaSteps):
             return
         for name in sorted(name for name, slot in state.items() if slot.dtype.kind == "f"):
             state[name][...] *= sample_fraction
-            self._allreduce_in_bits(state[name], max(self._strategy.bits, STATE_BITS))
+            self._sum_state(state[name])

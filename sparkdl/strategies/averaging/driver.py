@@ -15,19 +15,19 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
+from sparkdl.core.model_averaging import apply_mean_change
 from sparkdl.data import ShardHandle
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import OuterOptimizer
 from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.strategies._local_steps import drop_replicas
 from sparkdl.strategies.averaging.rounds import AveragingRoundState, compute_mean_learning_rate
-from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
+from sparkdl.strategies.tree_aggregate import DriverSteps, choose_tree_depth
 from sparkdl.train import (
     EmbeddingWorkingSet,
     FitSpec,
     PartialResult,
     StepResult,
-    StepRunner,
     StepStats,
     StepVector,
     TrainingLoop,
@@ -102,7 +102,7 @@ class _Round(NamedTuple):
         return np.split(values, layout.size + layout.num_trainable * np.arange(len(self.slots) + 1))
 
 
-class DriverAveragingTrainer(StepRunner):
+class DriverAveragingTrainer(DriverSteps):
     """Runs local SGD from the driver, with one Spark job per averaging round.
 
     In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
@@ -113,11 +113,8 @@ class DriverAveragingTrainer(StepRunner):
     def __init__(
         self, rounds: LocalSgdConfig, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
+        super().__init__(loop, shards, backend, task, rounds.timeout_s)
         self._rounds = rounds
-        self._loop = loop
-        self._shards = shards
-        self._backend = backend
-        self._task = task
         run = loop.run
         drop_replicas(run)
         trainable = loop.task.model.layout.num_trainable
@@ -126,8 +123,6 @@ class DriverAveragingTrainer(StepRunner):
         self._state = AveragingRoundState(
             run.params, run.params, outer, slots, trainable, select_average(run.opt_state)
         )
-        self._pace = AdaptiveTimeout(rounds.timeout_s)
-        self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s)
         self._overhead = JobOverheadMonitor.for_rounds(rounds.period, len(shards.handles), backend.slots())
         self._listed_rows: dict[_Steps, Array | None] = {}  # by the last job, for the next round
         self._num_rounds = 0
@@ -143,7 +138,9 @@ class DriverAveragingTrainer(StepRunner):
         with self._state.restrict_to_embedding_rows(working) as state:
             start = np.concatenate([state.shared, *state.slots.values()])
             with loop.time_phase("job"), loop.save_if_failing(), self._backend.share(start) as shared:
-                part = self._aggregate(functools.partial(_run_round, self._task, shared, plan), start.nbytes)
+                part = self._aggregate(
+                    functools.partial(_run_round, self._task, shared, plan), start.nbytes, self._pace
+                )
             job_s = time.perf_counter() - started
             with loop.time_phase("update"):
                 sums = self._apply_round(state, plan.split((working or loop.task.model).layout, part.vec), steps)
@@ -153,22 +150,15 @@ class DriverAveragingTrainer(StepRunner):
         self._overhead.record_step_time(job_s, part.work_s, (loop.task.total_steps - run.step) // self._rounds.period)
         return StepResult(sums, part.metrics, part.profile, updates=len(steps), changed=plan.rows)
 
-    def evaluate(self, params: Array) -> Array:
-        with self._backend.share(params) as weights:
-            fn = functools.partial(evaluate_shard, self._task, weights)
-            return self._aggregate(fn, 0, self._evaluation_pace).metrics
-
     def collect_epoch_metrics(self) -> dict[str, Any]:
         record = {"rounds": self._num_rounds, "period": self._rounds.period}
         self._num_rounds = 0
         return record
 
-    def _aggregate(
-        self, fn: Callable[[ShardHandle], PartialResult], nbytes: int, pace: AdaptiveTimeout | None = None
-    ) -> PartialResult:
+    def _aggregate(self, fn: Callable[..., PartialResult], nbytes: int, pace: AdaptiveTimeout) -> PartialResult:
         """Run one job, and sum its results of `nbytes` bytes each."""
         depth = choose_tree_depth(len(self._shards.handles), nbytes, self._backend.max_result_bytes)
-        return self._backend.tree_aggregate(self._shards, fn, _add_results, depth, pace or self._pace)
+        return self._backend.tree_aggregate(self._shards, fn, _add_results, depth, pace)
 
     def _plan_round(self, epoch: int, index: int) -> _Round:
         task = self._loop.task
@@ -197,8 +187,8 @@ class DriverAveragingTrainer(StepRunner):
         lr = compute_mean_learning_rate(task, run, steps)
         with state.track_moving_average(task, steps):
             if (divisor := task.divisor(weight, rows)) > 0:
-                state.apply_mean_change(change / divisor, rounds.outer, lr, len(self._shards.handles))
-                state.params[...] = state.shared
+                outer_step = functools.partial(state.step_outer, rounds.outer, lr, len(self._shards.handles))
+                apply_mean_change(state.params, state.shared, change / divisor, outer_step)
                 for slot, total in zip(state.slots.values(), slots, strict=True):
                     slot[...] = total / divisor if rounds.average_slots else 0
         if "t" in run.opt_state and rounds.average_slots:

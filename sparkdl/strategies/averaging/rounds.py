@@ -39,16 +39,11 @@ class AveragingRoundState(NamedTuple):
     trainable: int
     average: Mapping[str, Array] = {}
 
-    def apply_mean_change(self, change: Array, outer: OuterOptimizer, lr: float, replicas: int) -> None:
-        """Update the global weights from the workers' mean change, and restart the local ones from them, in place.
-
-        With the default `outer`, the new weights are the plain mean. Buffers always are.
-        """
+    def step_outer(self, outer: OuterOptimizer, lr: float, replicas: int, shared: Array, mean: Array) -> None:
+        """Move the global weights toward the workers' mean with `outer`, in place. Buffers take the plain mean."""
         m = self.trainable
-        mean = self.shared[:m] + change[:m]
-        outer.step(self.shared[:m], mean, dict(self.outer), lr, replicas)
-        self.shared[m:] += change[m:]
-        self.params[:m] = self.shared[:m]
+        outer.step(shared[:m], mean[:m], dict(self.outer), lr, replicas)
+        shared[m:] = mean[m:]
 
     def track_moving_average(self, task: FitSpec, steps: range) -> AbstractContextManager[None]:
         """Return a context that updates the moving average around the change of the global weights in a round."""

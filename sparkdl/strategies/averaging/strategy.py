@@ -26,6 +26,7 @@ from sparkdl.strategies._local_steps import (
     adapt_to_replicas,
     count_vectors,
     derive_period,
+    describe_replicas,
     keep_stored_embedding_updates,
     may_quantize,
     needs_shared_optimizer_state,
@@ -132,14 +133,8 @@ class ModelAveraging(PeerStrategy):
 
     @property
     def traits(self) -> StrategyTraits:
-        traits = super().traits._replace(
-            is_resizable=True,
-            has_local_updates=True,
-            exchange="rare",
-            state="replicated",
-            simulate=self._simulate_fit,
-            derive_options=self._derive_options,
-            count_replicas=self._count_replicas,
+        traits = describe_replicas(super().traits)._replace(
+            simulate=self._simulate_fit, derive_options=self._derive_options, count_replicas=self._count_replicas
         )
         return traits._replace(adapt_task=keep_stored_embedding_updates) if self.through == "driver" else traits
 

@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
-from sparkdl.comm.gossip.exchange import Mixer, Peers
+from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.mixing import measure_distance_from_mean
+from sparkdl.core.gossip import Peers
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies._local_steps import adapt_to_replicas
@@ -65,6 +67,7 @@ class Replica(EmbeddingExchange):
         self._mixer = Mixer(self.vectors, self.lock if is_asynchronous else None, bits != EXACT_BITS, TAG)
         self._mean = run.params.copy()
         self._mean_step: int | None = None
+        self._reported_bytes = 0
         self._hops = hops or 0
         self._nothing: EmbeddingWorkingSet | None = None
         if tables is not None and hops is not None:
@@ -134,9 +137,12 @@ class Replica(EmbeddingExchange):
             working.scatter_state(own, state | {"params": self._mean})
         return self._mean
 
-    def measure_consensus_distance(self, mean: Array) -> float:
-        """Return the root mean square distance of the ranks' weights from their mean. All ranks must call this."""
-        return measure_distance_from_mean(self.vectors[0], mean, self._average_over_ranks)
+    def collect_epoch_metrics(self, mean: Array, sent_bytes: int, period: int) -> dict[str, Any]:
+        """Return the ranks' distance from their mean, and the traffic since the last call. All ranks must call this."""
+        distance = measure_distance_from_mean(self.vectors[0], mean, self._average_over_ranks)
+        sent_mb = (sent_bytes - self._reported_bytes) / 1e6
+        self._reported_bytes = sent_bytes
+        return {"consensus_distance": distance, "sent_mb": sent_mb, "period": int(period)}
 
     def _average_over_ranks(self, vec: Array) -> Array:
         self._allreduce(vec)
@@ -152,9 +158,10 @@ class Replica(EmbeddingExchange):
             self._hops_left[rows] -= 1
             own = np.concatenate([rows, self._hops_left[rows]])
         length = np.array([own.size])
-        sends = [t.isend(peer, TAG, part) for peer in peers.ranks for part in (length, own)]
+        ranks = sorted({*peers.targets, *peers.weights})
+        sends = [t.isend(peer, TAG, part) for peer in ranks for part in (length, own)]
         selections = {}
-        for peer in peers.ranks:
+        for peer in ranks:
             t.recv(peer, TAG, count := np.empty(1, np.int64))
             t.recv(peer, TAG, message := np.empty(count[0], np.int64))
             their_rows, hops_left = np.split(message, 2)

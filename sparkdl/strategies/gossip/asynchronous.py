@@ -36,7 +36,7 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
         hops = 2 * math.ceil(math.log2(size))  # random pairs may meet again before they meet others
         mixes_state = needs_shared_optimizer_state(context.task, size)
         self._replica = Replica(context, self.allreduce, mixes_state, hops, bits, is_asynchronous=True)
-        self._updates = self._sent = 0
+        self._updates = 0
         self._active = pairs.initiates_exchanges(rank)
         self._peers = list(pairs.peers(rank, size))
         context.restore_rank_state(self.per_rank_state())  # otherwise start from the mean in run.params
@@ -78,13 +78,8 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
         sent = 0 if self._pair_comm is None else self._pair_comm.sent_bytes
-        metrics = super().collect_epoch_metrics() | {
-            "consensus_distance": self._replica.measure_consensus_distance(self.parameters()),
-            "sent_mb": (sent - self._sent) / 1e6,
-            "period": int(self._period),
-        }
-        self._sent = sent
-        return metrics
+        timings = super().collect_epoch_metrics()
+        return timings | self._replica.collect_epoch_metrics(self.parameters(), sent, self._period)
 
     def close(self, error: BaseException | None = None) -> None:
         if self._pair_comm is not None and error is not None:

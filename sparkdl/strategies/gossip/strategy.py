@@ -1,4 +1,4 @@
-"""Decentralized training: each worker keeps a local model and averages it with a few neighbors.
+"""The strategy that runs `core.gossip`, and its variants for directed graphs and compressed messages.
 
 Lian et al. 2017 (D-PSGD, arXiv:1705.09056), Assran et al. 2019 (stochastic gradient push, arXiv:1811.10792), Koloskova
 et al. 2019 (compressed: CHOCO, arXiv:1902.00340).
@@ -6,9 +6,9 @@ et al. 2019 (compressed: CHOCO, arXiv:1902.00340).
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from statistics import fmean
 from typing import Any, Literal
 
@@ -18,8 +18,8 @@ from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.gossip.exchange import find_peers
 from sparkdl.comm.transport.metered import MeteredTransport
+from sparkdl.core import gossip as core
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
@@ -30,14 +30,15 @@ from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import _local_steps
 from sparkdl.strategies._advice import Remedy, suggest_longer_period
+from sparkdl.strategies._core_steps import CoreSteps
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip._replica import NO_ROWS, Replica
 from sparkdl.strategies.gossip.asynchronous import AsyncGossipTrainer
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
-from sparkdl.train import FitSpec, StepResult, TrainState
-from sparkdl.train.read_ahead import read_ahead
+from sparkdl.train import FitSpec, StepStats, TrainState
+from sparkdl.train.sparse.exchange import StepGradient
 
 LOOK_AHEAD = 64  # steps of a changing topology that are checked before the launch
 MAX_HOPS = 16  # exchanges for which a change of an embedding row spreads
@@ -115,11 +116,7 @@ class Gossip(PeerStrategy):
 
     @property
     def traits(self) -> StrategyTraits:
-        return super().traits._replace(
-            is_resizable=True,
-            has_local_updates=True,
-            exchange="rare",
-            state="replicated",
+        return _local_steps.describe_replicas(super().traits)._replace(
             adapt_task=_local_steps.keep_stored_embedding_updates,
             simulate=self._simulate_fit,
             derive_options=self._derive_options,
@@ -205,7 +202,7 @@ def _count_hops(topology: gossip.Topology, size: int) -> int:
     return MAX_HOPS
 
 
-class _GossipTrainer(_local_steps.ReplicaSteps):
+class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
     """Runs synchronous decentralized SGD on one rank, averaging its parameters with those of its neighbors.
 
     With the push-sum algorithm, each rank also tracks a scalar that corrects the bias of uneven averaging. `run.params`
@@ -230,37 +227,27 @@ class _GossipTrainer(_local_steps.ReplicaSteps):
         if strategy.compressor != Uncompressed():
             segments = layout.trainable_segments
             self._memory = gossip.init_compressed_gossip_state(strategy.compressor, run.params, segments)
-        self._sent = 0
+        self._changed_rows = NO_ROWS if is_sparse else None  # the mean marks the rows
         if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params
             restore_compressor_states([self._memory], context)
 
-    def step(self, epoch: int, index: int) -> StepResult:
-        context = self.context
+    def _run_step(self, epoch: int, index: int) -> StepStats:
         run = self.context.run
-        strategy = self._strategy
-        started = time.perf_counter()
-        read_s = read_ahead(context.worker, epoch, index)
-        exchange = self._replica if self._replica.is_sparse else None
-        part, gradient, _ = context.worker.compute_step_gradient(exchange, run.params, epoch, index, self._sums)
-        due = (run.step + 1) % self._period == 0
-        exposed_s = 0.0
-        if due and strategy.order == "combine_then_adapt":
-            exposed_s += self._average_with_neighbors()
-        if strategy.push_sum:
-            run.params *= float(self._weight[0])  # x = w z
-        summary = self._replica.apply(gradient)
-        if strategy.push_sum:
-            run.params /= float(self._weight[0])
-        if due and strategy.order == "adapt_then_combine":
-            exposed_s += self._average_with_neighbors()
-        if run.step % strategy.listen == 0:
-            wait_started = time.perf_counter()
-            self.sync_stop_decision()
-            exposed_s += time.perf_counter() - wait_started
-        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
-        summary = summary._replace(rows=context.task.count_rows_in_step(index))
-        changed = NO_ROWS if self._replica.is_sparse else None  # the mean marks the rows
-        return StepResult(summary, part.metrics, part.profile, changed=changed)
+        compute = partial(self._compute_gradient, self._replica if self._replica.is_sparse else None, epoch, index)
+        exchange = partial(self._communicate, self._average_with_neighbors)
+        mixes_first = self._strategy.order == "combine_then_adapt"
+        stats = core.step(compute, self._update, exchange, run.step, self._period, mixes_first)
+        if run.step % self._strategy.listen == 0:
+            self._communicate(self.sync_stop_decision)
+        return stats._replace(rows=self.context.task.count_rows_in_step(index))
+
+    def _update(self, gradient: StepGradient) -> StepStats:
+        if not self._strategy.push_sum:
+            return self._replica.apply(gradient)
+        self.context.run.params *= float(self._weight[0])  # x = w z
+        stats = self._replica.apply(gradient)
+        self.context.run.params /= float(self._weight[0])
+        return stats
 
     def parameters(self) -> Array:
         """Return the mean of all workers' parameters, weighted by their bias-correction scalars if push-sum is on."""
@@ -273,25 +260,19 @@ class _GossipTrainer(_local_steps.ReplicaSteps):
         return self.per_rank_state()
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
-        metrics = super().collect_epoch_metrics() | {
-            "consensus_distance": self._replica.measure_consensus_distance(self.parameters()),
-            "sent_mb": (self._meter.sent_bytes - self._sent) / 1e6,
-            "period": int(self._period),
-        }
-        self._sent = self._meter.sent_bytes
-        return metrics
+        timings = super().collect_epoch_metrics()
+        return timings | self._replica.collect_epoch_metrics(self.parameters(), self._meter.sent_bytes, self._period)
 
     def _get_local_state_arrays(self) -> dict[str, Array]:
         """Return this rank's replica and its gossip bias-correction scalar (push-sum) by name."""
         return self._replica.get_state_arrays() | {"weight": self._weight}
 
-    def _average_with_neighbors(self) -> float:
-        """Average this rank's weights with its neighbors in place, and return the elapsed seconds."""
+    def _average_with_neighbors(self) -> None:
+        """Average this rank's weights with those of its neighbors, in place."""
         strategy = self._strategy
         topology = strategy.topology
         run = self.context.run
         t = self._meter
-        started = time.perf_counter()
         turn = run.step // self._period  # the same on all ranks, before an update as after it
         if strategy.push_sum:
             run.params *= float(self._weight[0])
@@ -303,5 +284,4 @@ class _GossipTrainer(_local_steps.ReplicaSteps):
                 t, topology, strategy.compressor, run.params, self._memory, seed, turn, strategy.rate
             )
         else:
-            self._replica.mix(t, find_peers(t, topology, turn))
-        return time.perf_counter() - started
+            self._replica.mix(t, core.find_peers(topology, turn, t.rank, t.size))

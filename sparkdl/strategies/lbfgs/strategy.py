@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, TaskSlots
+from sparkdl.backends.base import Backend, BroadcastRef, Shards, TaskSlots
 from sparkdl.data import ShardHandle
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduce.reduction import create_reducer
+from sparkdl.distributed.reduce.reduction import ReducerSteps
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NON_NEGATIVE
 from sparkdl.nn import Ctx
@@ -23,13 +22,12 @@ from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.lbfgs.solver import Solver, allocate_curvature_history, compute_full_gradient
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
-from sparkdl.strategies.tree_aggregate import TreeAggregate, choose_tree_depth, evaluate_shard
+from sparkdl.strategies.tree_aggregate import DriverSteps, TreeAggregate, choose_tree_depth
 from sparkdl.train import (
     Callback,
     FitSpec,
     PartialResult,
     StepResult,
-    StepRunner,
     StepVector,
     TrainingLoop,
     TrainState,
@@ -147,18 +145,14 @@ class _StopOnConvergence(Callback):
             run.stop(f"L-BFGS converged after {run.epoch} iterations")
 
 
-class _AllReduceLbfgsTrainer(WorkerSteps):
+class _AllReduceLbfgsTrainer(ReducerSteps):
     """Runs the same solver on every rank, with gradients summed by allreduce."""
 
     def __init__(self, options: LBFGS, context: WorkerContext) -> None:
         super().__init__(context)
-        self._reducer = create_reducer("auto", context)
         self._solver = Solver(
             context.task, context.run, self._sum_full_gradient, options.tol, options.l2, options.max_evaluations
         )
-
-    def allreduce(self, vec: Array) -> None:
-        self._reducer.allreduce(vec)
 
     def step(self, epoch: int, index: int) -> StepResult:
         return self._solver.iterate()
@@ -175,19 +169,15 @@ class _AllReduceLbfgsTrainer(WorkerSteps):
         return part
 
 
-class _DriverLbfgsTrainer(StepRunner):
+class _DriverLbfgsTrainer(DriverSteps):
     """Runs the solver on the driver, with one backend job per evaluation of the objective."""
 
     def __init__(
         self, options: LBFGS, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
-        self._loop = loop
-        self._shards = shards
-        self._backend = backend
-        self._task = task
+        super().__init__(loop, shards, backend, task, options.network.operation_timeout_s)
         nbytes = 8 * StepVector.compute_buffer_length(loop.task.model.layout)
         self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
-        self._pace, self._validation_pace = (AdaptiveTimeout(options.network.operation_timeout_s) for _ in range(2))
         self._solver = Solver(
             loop.task, loop.run, self._sum_full_gradient, options.tol, options.l2, options.max_evaluations
         )
@@ -196,24 +186,14 @@ class _DriverLbfgsTrainer(StepRunner):
         with self._loop.save_if_failing():  # the weights change only after the line search
             return self._solver.iterate()
 
-    def evaluate(self, params: Array) -> Array:
-        return self._aggregate_over_shards(evaluate_shard, params, self._validation_pace).metrics
-
     def collect_epoch_metrics(self) -> dict[str, Any]:
         return self._solver.record
 
     def _sum_full_gradient(self, params: Array) -> PartialResult:
         started = time.perf_counter()
-        part = self._aggregate_over_shards(_compute_shard_gradient, params, self._pace)
+        part = self._sum_over_shards(_compute_shard_gradient, params, self._pace)
         self._loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         return part
-
-    def _aggregate_over_shards(
-        self, compute: Callable[..., PartialResult], params: Array, timeout: AdaptiveTimeout
-    ) -> PartialResult:
-        with self._backend.share(params) as weights:
-            job = partial(compute, self._task, weights)
-            return self._backend.tree_aggregate(self._shards, job, PartialResult.add_in_place, self._depth, timeout)
 
 
 def _compute_shard_gradient(

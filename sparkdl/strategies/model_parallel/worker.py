@@ -29,6 +29,8 @@ class ModelParallelTrainer(WorkerSteps):
     computes the global gradient norm and applies the optimizer. Asynchronous stages reduce only within the stage.
     """
 
+    _allreduce_algorithm = "recursive_doubling"
+
     def __init__(
         self,
         division: Partitioning,
@@ -59,9 +61,6 @@ class ModelParallelTrainer(WorkerSteps):
             if division.asynchronous
             else None
         )
-
-    def allreduce(self, vec: Array) -> None:
-        recursive_doubling_allreduce(self.context.comm, vec)
 
     def step(self, epoch: int, index: int) -> StepResult:
         context, passes, sums, reduction = self.context, self._passes, self._sums, self._reduction

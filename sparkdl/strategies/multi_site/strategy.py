@@ -95,6 +95,8 @@ class MultiSite(PeerStrategy):
 class _MultiSiteTrainer(WorkerSteps):
     """Runs one rank's training steps against the parameter servers of its own data center (site)."""
 
+    _allreduce_algorithm = "tree"
+
     def __init__(self, strategy: MultiSite, context: WorkerContext, sites: list[list[int]]) -> None:
         super().__init__(context)
         rank = context.comm.rank
@@ -118,9 +120,6 @@ class _MultiSiteTrainer(WorkerSteps):
                 shard.part, mirrors, share, strategy.threshold, strategy.staleness
             )
         self._synchronized_at = self._reported_bytes = 0
-
-    def allreduce(self, vec: Array) -> None:
-        allreduce(self.context.comm, vec, algorithm="tree")
 
     def step(self, epoch: int, index: int) -> StepResult:
         if self._mirror is not None:

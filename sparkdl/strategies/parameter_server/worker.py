@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import allgatherv, allreduce
+from sparkdl.comm import allgatherv
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
@@ -28,6 +28,7 @@ UNKNOWN = -1  # sentinel row index: any embedding row may have changed
 class _ParameterServerTrainer(WorkerSteps):
     """Base class that runs a worker's training steps against parameter servers, with or without a staleness bound."""
 
+    _allreduce_algorithm = "tree"
     _loss_totals: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
     def _connect_to_servers(self, settings: ServerSettings, group: WorkerGroup) -> None:
@@ -48,9 +49,6 @@ class _ParameterServerTrainer(WorkerSteps):
         loss, weight = (losses - self._loss_totals).tolist()
         self._loss_totals = losses
         return StepStats(loss, weight, rows, learning_rate(self.context.task, self.context.run), 0.0)
-
-    def allreduce(self, vec: Array) -> None:
-        allreduce(self.context.comm, vec, algorithm="tree")
 
     def optimizer_state(self) -> Mapping[str, Array]:
         rows = self.changed_embedding_rows()

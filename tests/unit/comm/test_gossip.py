@@ -28,7 +28,8 @@ from sparkdl.comm.gossip import (
     serve_averaging_request,
     spectral_gap,
 )
-from sparkdl.comm.gossip.exchange import Mixer, find_peers
+from sparkdl.comm.gossip.exchange import Mixer
+from sparkdl.core.gossip import find_peers
 from tests.support.ranks import group, on_ranks, run
 
 
@@ -316,7 +317,7 @@ def test_weights_and_optimizer_state_mix_by_the_same_matrix(is_rounded, toleranc
     vectors = start.astype(np.float32 if is_rounded else np.float64)
 
     def work(t):
-        Mixer(list(vectors[:, t.rank]), is_rounded=is_rounded).mix(t, find_peers(t, gossip.Ring(), 0))
+        Mixer(list(vectors[:, t.rank]), is_rounded=is_rounded).mix(t, find_peers(gossip.Ring(), 0, t.rank, t.size))
 
     with group("inproc", 5) as transports:
         run(transports, work)

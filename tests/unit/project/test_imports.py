@@ -23,7 +23,7 @@ PACKAGE = ROOT / "sparkdl"
 FILES = sorted(PACKAGE.rglob("*.py"))
 
 # The sparkdl packages that each package may import, besides itself and SHARED.
-CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
+CORE = {"core", "ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
 RUNTIME = {
     *CORE,
     "spark",
@@ -56,19 +56,20 @@ MAY_IMPORT: dict[str, set[str]] = {
     "inputs": set(),
     "lazy": set(),
     "versions": set(),
+    "core": set(),
     "ops": set(),
     "nn": {"ops"},
     "optim": set(),
     "data": {"spark", "storage", "pretrained"},
     "pretrained": {"nn", "ops", "storage"},
-    "comm": set(),
+    "comm": {"core"},
     "storage": set(),
-    "simulate": {"comm"},
+    "simulate": {"core", "comm"},
     "samplers": set(),
     "train": {"nn", "ops", "optim", "data", "storage"},
     "spark": set(),
     "tasks": {"spark", "nn", "ops", "optim", "data", "train", "backends"},
-    "backends": {"spark", "comm", "data", "storage"},
+    "backends": {"core", "spark", "comm", "data", "storage"},
     "distributed": {*CORE, "backends"},
     "strategies": {*CORE, "simulate", "backends", "distributed"},
     "config": {*CORE, "tasks", "simulate", "samplers", "strategies"},
@@ -352,6 +353,12 @@ def test_the_value_types_of_the_defaults_import_no_other_package() -> None:
     for name in VALUE_TYPES:
         modules = {module for module, _ in imports(ROOT / f"{name.replace('.', '/')}.py")}
         assert {module for module in modules if module.startswith("sparkdl")} <= {*VALUE_TYPES, "sparkdl.fields"}
+
+
+def test_the_core_imports_only_numpy_and_itself() -> None:
+    modules = {module for path in (PACKAGE / "core").glob("*.py") for module, _ in imports(path)}
+    others = {module for module in modules if module.split(".")[0] not in sys.stdlib_module_names}
+    assert others == {"numpy", "sparkdl._typing", "sparkdl.core.interfaces"}
 
 
 def test_only_the_registries_name_an_application_in_a_string() -> None:

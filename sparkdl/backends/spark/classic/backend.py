@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from operator import itemgetter
 from typing import Any, TypeVar
 
 from pyspark import RDD
@@ -26,8 +24,8 @@ from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic._worker_jobs import open_worker_launcher
 from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
 from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
-from sparkdl.backends.spark.partial_sums import compute_fan_in
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
+from sparkdl.core.tree_aggregate import tree_sum
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
@@ -180,35 +178,3 @@ class SparkBackend(BaseSparkBackend):
         except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change
             log.warning("cannot locate the data shards, so each worker rewrites its own: %s", summarize_error(error))
             return False
-
-
-def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
-    """Reduce an RDD with one value per partition, through depth - 1 shuffles and then the driver.
-
-    Unlike `RDD.treeAggregate`, each node adds its inputs in partition order, which makes the result deterministic.
-    """
-    count = values.getNumPartitions()
-    fan_in = compute_fan_in(count, depth)
-    keyed: RDD[Any] = values.mapPartitionsWithIndex(_key_by_partition_index)
-    while count > fan_in:
-        count = math.ceil(count / fan_in)
-        keyed = keyed.map(functools.partial(_key_by_parent_node, fan_in)).partitionBy(count, int)
-        keyed = keyed.mapPartitionsWithIndex(functools.partial(_sum_tree_node, plus))
-    parts: list[tuple[int, T]] = sorted(keyed.collect(), key=itemgetter(0))
-    return functools.reduce(plus, (value for _, value in parts))
-
-
-def _key_by_partition_index(index: int, values: Iterable[T]) -> Iterator[tuple[int, T]]:
-    for value in values:
-        yield index, value
-
-
-def _key_by_parent_node(fan_in: int, item: tuple[int, T]) -> tuple[int, tuple[int, T]]:
-    return item[0] // fan_in, item
-
-
-def _sum_tree_node(
-    combine: Callable[[T, T], T], node: int, items: Iterable[tuple[int, tuple[int, T]]]
-) -> Iterator[Any]:
-    ordered = sorted((item for _, item in items), key=itemgetter(0))
-    yield node, functools.reduce(combine, (value for _, value in ordered))

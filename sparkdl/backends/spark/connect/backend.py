@@ -38,10 +38,10 @@ from sparkdl.backends.spark.connect.values import (
     unpickle_from_arrow_batches,
 )
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error
-from sparkdl.backends.spark.partial_sums import compute_fan_in
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
+from sparkdl.core.tree_aggregate import compute_fan_in
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.handles import ShardLocationDataFrame, shard_handles_from_arrow

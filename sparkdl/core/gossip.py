@@ -1,0 +1,83 @@
+"""Gossip, or decentralized SGD: each worker trains its own copy of the weights, and mixes it with a few neighbors'.
+
+    w_i <- w_i - lr opt( g_i / n_i )            in every step, on worker i alone
+    w_i <- w_i + sum_j W_ij (w_j - w_i)         after every `period` steps, over the neighbors j of worker i
+
+The mixing weights W keep the mean of all copies, and repeated mixing moves every copy toward that mean. No exchange
+waits for all workers. The mean at the end is the trained model (Lian et al. 2017, arXiv:1705.09056).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.core.interfaces import ComputeGradient, Exchange, Stats, Topology, Transport, Update
+
+
+def step(
+    compute_gradient: ComputeGradient, update: Update[Stats], exchange: Exchange, t: int, period: int, mixes_first: bool
+) -> Stats:
+    """Take this worker's local step number `t`, counted from 0. `exchange` calls `find_peers` and `mix`."""
+    gradient = compute_gradient()
+    is_due = (t + 1) % period == 0
+    if is_due and mixes_first:
+        exchange()
+    stats = update(gradient)
+    if is_due and not mixes_first:
+        exchange()
+    return stats
+
+
+def compute_mixing_weight(degree: int, peer_degree: int) -> float:
+    """Return the Metropolis weight W_ij of two neighbors. A worker's degree is the number of workers that it sends to.
+
+    The rule is symmetric, so what one neighbor gains the other loses. The weights of a worker sum to less than 1.
+    """
+    return 1 / (1 + max(degree, peer_degree))
+
+
+class Peers(NamedTuple):
+    """The ranks that a rank sends to in one exchange, and the mixing weight of each rank that it receives from."""
+
+    targets: Sequence[int]
+    weights: Mapping[int, float]
+
+
+def find_peers(topology: Topology, turn: int, rank: int, size: int) -> Peers:
+    """Return a rank's peers in exchange number `turn`.
+
+    In the default topology, a rank sends to the rank that is 1, 2, 4, ... places ahead in turn, so each W_ij is 1/2.
+    """
+    targets, sources = topology(turn, rank, size)
+    degrees = {source: len(topology(turn, source, size)[0]) for source in sources}
+    return Peers(targets, {source: compute_mixing_weight(len(targets), degrees[source]) for source in sources})
+
+
+Unpack = Callable[[int, Array], AbstractContextManager[Iterable[tuple[Array, Array, Array]]]]
+"""Open a source's message. For the weights, and for any optimizer state, yield w_i, w_j, and w_i as it was sent."""
+
+
+def mix(transport: Transport, peers: Peers, messages: Mapping[int, Array], unpack: Unpack, tag: int = 0) -> None:
+    """Send this worker's weights to its targets, and move them toward the weights of each source, in place.
+
+    Args:
+        transport: This worker's connections.
+        peers: The result of `find_peers`.
+        messages: For each peer, a copy of w_i from before the exchange. The copy may be rounded to 16 bits.
+        unpack: Pairs a received message with the vectors that it changes.
+        tag: Message tag, which must match on all ranks.
+    """
+    sends = [transport.isend(target, tag, messages[target]) for target in peers.targets]
+    for source, weight in peers.weights.items():
+        incoming = np.empty_like(messages[source])
+        transport.recv(source, tag, incoming)
+        with unpack(source, incoming) as vectors:
+            for w, theirs, sent in vectors:
+                w += weight * (theirs - sent)
+    for send in sends:
+        send.wait()
