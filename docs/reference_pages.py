@@ -144,6 +144,10 @@ def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator
 def _render_choices(choice: ClassRegistry) -> Iterator[str]:
     for name, cls in choice.classes.items():
         yield f'\n### {choice.tag} = "{name}"\n'
+        for short, (target, fixed) in config.SCHEMA.short_names.items():
+            if target is cls:
+                options = "".join(f' with `{key} = "{value}"`' for key, value in fixed.items())
+                yield f'The name `"{short}"` selects this class{options}.\n'
         yield from _render_dataclass(cls) if is_dataclass(cls) else [_render_docstring(cls)]
 
 

@@ -162,11 +162,13 @@ class Schema:
         choices: For each base type, such as Optimizer, its subclasses by name or its custom conversion functions.
         tagged: If given, field annotations are ignored and every nested mapping must name one of these classes. Saved
             models use this form, because a custom layer's annotations may be inexact or unresolvable.
+        short_names: Further names that are read but never written, each with its class and the arguments that it fixes.
         omit_defaults: Whether `dump` leaves out fields that have their default value.
     """
 
     choices: Mapping[Any, ClassRegistry | Codec] = field(default_factory=dict)
     tagged: ClassRegistry | None = field(default=None, kw_only=True)
+    short_names: Mapping[str, tuple[type, Mapping[str, Any]]] = field(default_factory=dict, kw_only=True)
     omit_defaults: bool = field(default=False, kw_only=True)
 
     def convert_argument(self, target_type: Any, value: Any, name: str) -> Any:
@@ -329,13 +331,22 @@ class Schema:
             return value
         if not isinstance(value, str | Mapping):
             raise location.build_value_error(f"a name or {location.mapping_type_name}", value)
+        short = {name: cls for name, (cls, _) in self.short_names.items() if cls in codec.classes.values()}
+        codec = codec._replace(classes={**codec.classes, **short}) if short else codec
         arguments = {codec.tag: value} if isinstance(value, str) else dict(value)
         name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_class_name(arguments, location)
         if isinstance(name, str) and not self.tagged:  # a saved model has exact names
             name = match_name(name, codec.classes)
-        return self.build_dataclass(
-            codec.find_class(name, location), codec.drop_keys_of_replaced_class(name, arguments, location), location
-        )
+        cls = codec.find_class(name, location)
+        arguments = codec.drop_keys_of_replaced_class(name, arguments, location)
+        for key, fixed in (self.short_names[name][1] if name in short else {}).items():
+            # A name from `--set` replaces the value that the file has.
+            changed = location.overridden[location.key].keys if location.key in location.overridden else ()
+            if arguments.get(key, fixed) != fixed and (codec.tag not in changed or key in changed):
+                hint = f" The name {format_value(name)} fixes that value. Remove {key}, or choose another name."
+                raise location.locate_child(key).build_value_error(format_value(fixed), arguments[key], hint)
+            arguments[key] = fixed
+        return self.build_dataclass(cls, arguments, location)
 
     def _deserialize_union(self, annotation: Any, value: Any, location: ConfigLocation) -> Any:
         """Convert a value to the first matching type of a union annotation.

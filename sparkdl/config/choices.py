@@ -27,7 +27,7 @@ from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
 from sparkdl.samplers import SAMPLERS, Sampler, Space
-from sparkdl.strategies import STRATEGIES, Strategy
+from sparkdl.strategies import SHORT_NAMES, STRATEGIES, Strategy
 from sparkdl.tasks.registry import APPLICATIONS
 from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.metrics import METRICS, Metric
@@ -343,6 +343,7 @@ SCHEMA = Schema(
         Space: Codec(parse_search_space, serialize_search_space),
         Strategy: ClassRegistry(STRATEGIES),
         Topology: ClassRegistry(TOPOLOGIES),
-    }
+    },
+    short_names=SHORT_NAMES,
 )
 BRIEF_SCHEMA = Schema(SCHEMA.choices, omit_defaults=True)  # dumps only what is set

@@ -49,3 +49,9 @@ STRATEGIES: dict[str, type[Strategy]] = {
     "multi_site": MultiSite,
     "lbfgs": LBFGS,
 }
+# Further values, each with the options that it fixes.
+SHORT_NAMES: dict[str, tuple[type[Strategy], dict[str, str]]] = {
+    "tree": (TreeAggregate, {}),
+    "ring": (AllReduce, {"algorithm": "ring"}),
+    "averaging": (ModelAveraging, {}),
+}

@@ -336,7 +336,7 @@ def test_an_edit_of_a_dumped_configuration_is_set_even_if_it_repeats_a_default()
             {"training": {"virtual_workers": 8}, "strategy": "gossip"},
             "Gossip does not support virtual_workers",
         ),
-        ({"strategy": "ring"}, "strategy.name must be"),
+        ({"strategy": "mesh"}, "strategy.name must be"),
         ({"strategy": {"name": "tree_aggregate", "depth": -1}}, "strategy.depth must be an integer >= 0"),
         ({"checkpoint": {"keep_last": 0}}, "checkpoint.keep_last must be an integer >= 1; got 0."),
         ({"checkpoint": {"resume": True}}, 'checkpoint.resume must be one of "auto", "never" or a path; got true.'),
