@@ -3,8 +3,10 @@
     w_i <- w_i - lr opt( g_i / n_i )            in every step, on worker i alone
     w_i <- w_i + sum_j W_ij (w_j - w_i)         after every `period` steps, over the neighbors j of worker i
 
-The mixing weights W keep the mean of all copies, and repeated mixing moves every copy toward that mean. No exchange
-waits for all workers. The mean at the end is the trained model (Lian et al. 2017, arXiv:1705.09056).
+If each row and each column of W sums to 1, with W_ii as the remainder, mixing keeps the mean of all copies and moves
+every copy toward that mean. No exchange waits for all workers. The mean at the end is the trained model (Lian et al.
+2017, arXiv:1705.09056). `sparkdl.comm.gossip` has the topologies, and two variants with another mix: push-sum and
+compressed gossip.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ from sparkdl.core.interfaces import ComputeGradient, Exchange, Stats, Topology, 
 def step(
     compute_gradient: ComputeGradient, update: Update[Stats], exchange: Exchange, t: int, period: int, mixes_first: bool
 ) -> Stats:
-    """Take this worker's local step number `t`, counted from 0. `exchange` calls `find_peers` and `mix`."""
+    """Take this worker's local step number `t`, counted from 0.
+
+    `exchange` calls `find_peers` and `mix`. By default it follows the update, and with `mixes_first` it precedes it.
+    """
     gradient = compute_gradient()
     is_due = (t + 1) % period == 0
     if is_due and mixes_first:
@@ -36,7 +41,7 @@ def step(
 def compute_mixing_weight(degree: int, peer_degree: int) -> float:
     """Return the Metropolis weight W_ij of two neighbors. A worker's degree is the number of workers that it sends to.
 
-    The rule is symmetric, so what one neighbor gains the other loses. The weights of a worker sum to less than 1.
+    This rule keeps the mean if all edges go both ways, or if all workers have equally many targets and sources.
     """
     return 1 / (1 + max(degree, peer_degree))
 
@@ -59,7 +64,11 @@ def find_peers(topology: Topology, turn: int, rank: int, size: int) -> Peers:
 
 
 Unpack = Callable[[int, Array], AbstractContextManager[Iterable[tuple[Array, Array, Array]]]]
-"""Open a source's message. For the weights, and for any optimizer state, yield w_i, w_j, and w_i as it was sent."""
+"""Decode a source's message into one triple for the weights, and one for each vector of optimizer state that is mixed.
+
+A triple holds w_i to change, w_j, which may be overwritten, and the value of w_i to subtract. For the weights, that is
+the value that was sent, because an earlier source may have changed w_i since. The context locks w_i against updates.
+"""
 
 
 def mix(transport: Transport, peers: Peers, messages: Mapping[int, Array], unpack: Unpack, tag: int = 0) -> None:
@@ -78,6 +87,9 @@ def mix(transport: Transport, peers: Peers, messages: Mapping[int, Array], unpac
         transport.recv(source, tag, incoming)
         with unpack(source, incoming) as vectors:
             for w, theirs, sent in vectors:
-                w += weight * (theirs - sent)
+                # w_i += W_ij (w_j - w_i), without temporary vectors.
+                theirs -= sent
+                theirs *= weight
+                w += theirs
     for send in sends:
         send.wait()

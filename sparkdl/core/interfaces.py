@@ -38,8 +38,8 @@ AllReduce = Callable[[Array], None]
 Exchange = Callable[[], None]
 """Combine this worker's weights with those of other workers, in place."""
 
-Topology = Callable[[int, int, int], tuple[Sequence[int], ...]]
-"""Given the number of a gossip exchange, a rank and the size, list the ranks that it sends to and receives from."""
+Topology = Callable[[int, int, int], tuple[Sequence[int], Sequence[int]]]
+"""Given the number of a gossip exchange, a rank and the size, return the targets and the sources of that rank."""
 
 ReceiveMode = Literal["copy", "reduce", "merge"]
 
@@ -67,7 +67,7 @@ class Recv(NamedTuple):
 
     `how` = "copy" overwrites the local elements, and "reduce" applies op(local, incoming) on arrival. "merge" waits for
     the step's sends and then applies op(lower rank's data, higher rank's data), so two ranks that exchange the same
-    slice get bitwise identical results.
+    slice get bitwise identical results. For gradients, op is addition.
     """
 
     peer: int

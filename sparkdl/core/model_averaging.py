@@ -19,7 +19,7 @@ OuterStep = Callable[[Array, Array], None]
 
 
 def step(compute_gradient: ComputeGradient, update: Update[Stats], exchange: Exchange, t: int, period: int) -> Stats:
-    """Take this worker's local step number `t`, counted from 0. `exchange` calls `average`."""
+    """Take one local step. `t` counts the steps since any earlier round began, and `exchange` calls `average`."""
     gradient = compute_gradient()
     stats = update(gradient)
     if (t + 1) % period == 0:

@@ -25,7 +25,8 @@ def step(
 ) -> Stats:
     """Train on one minibatch, on the driver.
 
-    `gradient_of(weights, partition)` runs on the executors. On Spark, `tree(f)` calls `tree_sum` on `rdd.map(f)`.
+    `gradient_of(weights, partition)` runs on the executors. `tree(f)` calls `tree_sum` on `rdd.map(f)`.
+    Spark Connect, which has no RDDs, builds the same tree from DataFrames, and local workers need no tree.
     """
     with broadcast(params) as weights:
         total = tree(partial(gradient_of, weights))

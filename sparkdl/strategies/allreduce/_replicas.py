@@ -80,9 +80,10 @@ class LockstepSteps(ReducerSteps):
 class AllReduceSteps(LockstepSteps, CoreSteps):
     """Base class of the trainers that run `core.ring_allreduce.step`. Each subclass has its own `reduce_gradient`."""
 
+    _exchange: EmbeddingExchange | None = None  # how sparse embedding rows travel, or None for dense gradients
+
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext, is_replicated: bool) -> None:
         super().__init__(context, algorithm, is_replicated)
-        self._exchange = self if isinstance(self, EmbeddingExchange) else None
         if self._exchange is None:  # the ranks of a host may share this buffer's memory
             length = StepVector.compute_buffer_length(context.task.model.layout)
             values = self._reducer.allocate_shared_zeros(length, context.run.params.dtype)

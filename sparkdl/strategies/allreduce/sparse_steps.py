@@ -47,6 +47,7 @@ class _BaseEmbeddingTrainer(AllReduceSteps, EmbeddingExchange):
     """A synchronous training step with sparse embedding updates. Subclasses implement the exchange."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
+        self._exchange = self
         super().__init__(algorithm, sync_batch_norm, context, isinstance(self, ReplicatedEmbeddingTrainer))
 
     def _update(self, total: StepGradient) -> StepStats:

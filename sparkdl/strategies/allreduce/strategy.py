@@ -39,6 +39,7 @@ class AllReduce(PeerStrategy):
     """Sum gradients directly between workers at every step, like PyTorch's DistributedDataParallel.
 
     The result equals single-worker training up to rounding. `PeerStrategy` describes the network and restart options.
+    The strategy name "ring" stands for `AllReduce(algorithm="ring")`.
 
     Args:
         algorithm: "auto" benchmarks the algorithms that give bitwise identical sums and picks one per message size.

@@ -226,9 +226,8 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
         run = self.context.run
         sample_fraction, self._stop_requests = self._sync_sample_fraction_and_stop_requests()
         slots = {} if strategy.optimizer_state == "keep" else without_average(run.opt_state)
-        whole = AveragingRoundState(
-            run.params, self._shared, self._outer, slots, self._m, select_average(run.opt_state)
-        )
+        average = select_average(run.opt_state)
+        whole = AveragingRoundState(run.params, self._shared, self._outer, slots, self._m, average)
         with self._select_changed_rows(whole) as weights, weights.track_moving_average(self.context.task, steps):
             m = weights.trainable
             self._distance = float(np.linalg.norm(weights.params[:m] - weights.shared[:m]))

@@ -120,9 +120,8 @@ class DriverAveragingTrainer(DriverSteps):
         trainable = loop.task.model.layout.num_trainable
         outer = get_outer_optimizer_state(rounds.outer, run, trainable)
         slots = {name: slot for name, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"}
-        self._state = AveragingRoundState(
-            run.params, run.params, outer, slots, trainable, select_average(run.opt_state)
-        )
+        average = select_average(run.opt_state)
+        self._state = AveragingRoundState(run.params, run.params, outer, slots, trainable, average)
         self._overhead = JobOverheadMonitor.for_rounds(rounds.period, len(shards.handles), backend.slots())
         self._listed_rows: dict[_Steps, Array | None] = {}  # by the last job, for the next round
         self._num_rounds = 0

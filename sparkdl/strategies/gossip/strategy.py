@@ -213,7 +213,6 @@ class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
         super().__init__(context)
         task = context.task
         run = context.run
-        layout = task.model.layout
         self._strategy = strategy
         self._period = strategy._choose_period(task, context.comm.size)
         self._meter = MeteredTransport(context.comm)
@@ -225,7 +224,7 @@ class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():
-            segments = layout.trainable_segments
+            segments = task.model.layout.trainable_segments
             self._memory = gossip.init_compressed_gossip_state(strategy.compressor, run.params, segments)
         self._changed_rows = NO_ROWS if is_sparse else None  # the mean marks the rows
         if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params
