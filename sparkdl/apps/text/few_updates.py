@@ -51,13 +51,15 @@ class AdapterRecipe(Recipe):
 
     Attributes:
         default_epochs: The epochs of a default fit on many rows.
-        min_updates: The fewest updates in those epochs that are as accurate as small batches.
+        min_updates: The fewest updates of `min_batch` rows that are as accurate as small batches.
         min_batch: The smallest batch. Rows that do not suffice for that size keep small batches and AdamW.
+        larger_batch_updates: The fewest updates that a larger batch must leave.
     """
 
     default_epochs: ClassVar[int]
     min_updates: ClassVar[int]
     min_batch: ClassVar[int]
+    larger_batch_updates: ClassVar[int]
 
     @abstractmethod
     def choose_muon_rates(self, info: DataInfo, origin: Origin) -> Rates:
@@ -86,8 +88,10 @@ class AdapterRecipe(Recipe):
         if rows * self.default_epochs < self.min_updates * self.min_batch:
             return None
         samples = rows * min(apply_default(given.epochs, self.default_epochs), self.default_epochs)
-        updates = self.min_updates * max(rows / GROWTH_ROWS, 1.0) ** (1 / 3)
-        largest = 1 << int(math.log2(samples / updates))
+        growth = max(rows / GROWTH_ROWS, 1.0) ** (1 / 3)
+        largest = 1 << int(math.log2(samples / (self.larger_batch_updates * growth)))
+        if samples >= self.min_updates * growth * self.min_batch:
+            largest = max(largest, self.min_batch)
         batch_size = apply_default(given.batch_size, min(largest, MAX_BATCH))
         return batch_size if batch_size >= self.min_batch else None
 

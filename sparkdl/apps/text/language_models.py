@@ -54,6 +54,7 @@ class LanguageModelRecipe(AdapterRecipe):
     default_epochs = 1
     min_updates = 64
     min_batch = 64
+    larger_batch_updates = 120  # 61 updates of 128 rows had a 13 % higher test loss
 
     def name_rule(self, spec: DataSpec) -> Source:
         return SOURCE

@@ -77,6 +77,7 @@ class NamedModelRecipe(AdapterRecipe):
     default_epochs = EPOCHS
     min_updates = 75
     min_batch = 128
+    larger_batch_updates = min_updates
 
     def name_rule(self, spec: DataSpec) -> Source:
         return finetuning_defaults.SOURCE
