@@ -1,4 +1,4 @@
-"""A fit that sets only its job type calls each function that the table of ARCHITECTURE.md names as the core."""
+"""A fit that sets only its job type calls the functions of its file in `core/`, and those in ARCHITECTURE.md."""
 
 import inspect
 import pkgutil
@@ -9,29 +9,23 @@ import threading
 import pytest
 
 import sparkdl
+from sparkdl.comm.executor import compile_schedule
+from sparkdl.core.ring_allreduce import chunk_bounds
 from tests.support.reference import blobs
 from tests.support.spark_processes import ROOT
 
 SECTION = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("## The core")[2].partition("\n## ")[0]
-ROWS = [line.split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][1:]
-# The job type under which each part runs. The ranks of a peer strategy are other processes on Spark, so threads
-# stand in for them.
-RUNS = {
-    "RDD partitions": ("spark", "tree_aggregate"),
-    "Broadcast": ("spark", "tree_aggregate"),
-    "NumPy gradient": ("threads", "tree_aggregate"),
-    "Tree aggregation": ("spark", "tree_aggregate"),
-    "Ring allreduce": ("threads", {"name": "allreduce", "algorithm": "ring"}),
-    "Model averaging": ("threads", "model_averaging"),
-    "Gossip": ("threads", "gossip"),
-}
+NAMED = {name: (file, name) for name, file in re.findall(r"`([\w.]+)` \(`([\w/]+\.py)`\)", SECTION)}
+ON_SPARK = ["write_shards", "share_with_tasks"]
+EVERYWHERE = ["ShardWorker.gradient", "apply_update", "fit"]
+# The ranks of a peer strategy are other processes on Spark, so threads stand in for them.
+PEERS = {"ring": "ring_allreduce", "averaging": "model_averaging", "gossip": "gossip"}
 
 
-def list_functions(part):
-    """Return the file and the name of each function in a part's row. A function without a file is in the row's file."""
-    _, file, function, text = next(row for row in ROWS if row[0] == f"| {part}")
-    mentioned = re.findall(r"`([\w.]+)` \(`([\w/]+\.py)`\)", text)
-    return [(file.strip("`"), function.strip("`")), *((file, name) for name, file in mentioned)]
+def list_functions(module):
+    """Return the file and the name of each function that a file of the core defines."""
+    source = (ROOT / "sparkdl/core" / f"{module}.py").read_text(encoding="utf-8")
+    return [(f"core/{module}.py", name) for name in re.findall(r"^def (\w+)", source, re.M)]
 
 
 def list_calls(functions, run):
@@ -57,22 +51,28 @@ def list_calls(functions, run):
     return called
 
 
-def test_every_part_has_a_run():
-    assert [row[0].removeprefix("| ") for row in ROWS] == list(RUNS)
+def test_every_named_function_and_every_file_has_a_run():
+    assert NAMED.keys() == {*ON_SPARK, *EVERYWHERE}
+    files = {path.stem for path in (ROOT / "sparkdl/core").glob("*.py")}
+    assert files == {"__init__", "interfaces", "tree_aggregate", *PEERS.values()}
 
 
 def fit(rows, strategy, workers):
     sparkdl.fit(rows, "mlp", {"features": ["features"], "label": "label"}, strategy=strategy, workers=workers, epochs=1)
 
 
-@pytest.mark.parametrize("part", [part for part, (backend, _) in RUNS.items() if backend == "threads"])
-def test_a_default_fit_calls_the_functions_of_the_workers(part):
-    functions = list_functions(part)
-    assert list_calls(functions, lambda: fit(blobs(200), RUNS[part][1], workers=4)) == set(functions)
+@pytest.mark.parametrize("strategy", PEERS)
+def test_a_default_fit_calls_the_functions_of_the_workers(strategy):
+    compile_schedule.cache_clear()
+    chunk_bounds.cache_clear()
+    functions = [*list_functions(PEERS[strategy]), *map(NAMED.get, EVERYWHERE)]
+    assert list_calls(functions, lambda: fit(blobs(2000), strategy, workers=4)) == set(functions)
 
 
 @pytest.mark.smoke
 def test_a_default_fit_on_spark_calls_the_functions_of_the_driver(spark):
-    functions = [each for part, (backend, _) in RUNS.items() if backend == "spark" for each in list_functions(part)]
+    on_executors = ("_key_by_partition_index", "_key_by_parent", "_sum_children")
+    functions = [each for each in list_functions("tree_aggregate") if each[1] not in on_executors]
+    functions += map(NAMED.get, ON_SPARK)
     rows = spark.createDataFrame(blobs(40))
-    assert list_calls(functions, lambda: fit(rows, "tree_aggregate", workers=2)) == set(functions)
+    assert list_calls(functions, lambda: fit(rows, "tree", workers=2)) == set(functions)

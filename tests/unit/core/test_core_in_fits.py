@@ -1,4 +1,4 @@
-"""The README's four words are strategy names, and their fits run the functions of the core."""
+"""The README's four words are strategy names, and a change in the core changes a fit."""
 
 import numpy as np
 import pandas as pd
@@ -7,7 +7,7 @@ import pytest
 import sparkdl
 from sparkdl import config
 from sparkdl.comm import collectives
-from sparkdl.core import gossip, model_averaging, ring_allreduce, tree_aggregate
+from sparkdl.core import gossip, ring_allreduce
 from sparkdl.errors import ConfigError
 from sparkdl.ml import NeuralNetworkClassifier
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
@@ -23,32 +23,10 @@ def fit(strategy):
     return sparkdl.fit(ROWS, {"name": "mlp", "hidden": [4]}, spec, training=training, strategy=strategy, workers=3)
 
 
-def record_calls(monkeypatch, module, name):
-    calls = []
-    original = getattr(module, name)
-    monkeypatch.setattr(module, name, lambda *args: calls.append(args) or original(*args))
-    return calls
-
-
-@pytest.mark.parametrize(
-    ("word", "module", "name"),
-    [
-        ("tree", tree_aggregate, "step"),
-        ("ring", ring_allreduce, "step"),
-        ("averaging", model_averaging, "step"),
-        ("averaging", model_averaging, "average"),
-        ("gossip", gossip, "step"),
-        ("gossip", gossip, "mix"),
-    ],
-)
-def test_a_fit_calls_the_core(monkeypatch, word, module, name):
-    calls = record_calls(monkeypatch, module, name)
-    fit(word)
-    assert calls
-
-
 def test_the_ring_sums_every_gradient(monkeypatch):
-    calls = record_calls(monkeypatch, collectives, "compile_schedule")
+    calls = []
+    compile_schedule = collectives.compile_schedule
+    monkeypatch.setattr(collectives, "compile_schedule", lambda *args: calls.append(args) or compile_schedule(*args))
     model = fit("ring")
     sums = [schedule for schedule, _, _, count, _ in calls if count == model.params.size + 4]
     assert sums == [ring_allreduce.ring_schedule] * 3 * model.updates
