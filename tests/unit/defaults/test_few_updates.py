@@ -65,7 +65,9 @@ def test_the_batch_size_follows_the_rows_and_leaves_enough_updates(rows, epochs,
     assert fit_spec.optimizer.lr == pytest.approx(0.07 / math.sqrt(fit_spec.total_steps))
 
 
-@pytest.mark.parametrize(("rows", "batch_size"), [(4096, 64), (9500, 64), (20_000, 128), (95_000, 256), (5_000_000, 4096)])
+@pytest.mark.parametrize(
+    ("rows", "batch_size"), [(4096, 64), (9500, 64), (20_000, 128), (95_000, 256), (5_000_000, 4096)]
+)
 def test_a_language_model_takes_one_epoch_of_large_batches(rows, batch_size):
     training = plan(rows, ANSWERS, LLAMA).fit_spec.training
     assert (training.batch_size, training.epochs) == (batch_size, 1)
