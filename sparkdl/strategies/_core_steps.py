@@ -1,4 +1,4 @@
-"""The timing around a step of `sparkdl.core` on one rank."""
+"""Base classes of the trainers that run on each rank: their allreduce, and the timing around a step of the core."""
 
 from __future__ import annotations
 
@@ -8,12 +8,24 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from sparkdl._typing import Array
-from sparkdl.distributed.context import WorkerSteps
+from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.train import StepResult, StepStats, StepVector
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 
 T = TypeVar("T")
+
+
+class ReducerSteps(WorkerSteps):
+    """Base class of training steps whose allreduce algorithm is configured, or chosen by a benchmark."""
+
+    def __init__(self, context: WorkerContext, algorithm: str = "auto") -> None:
+        super().__init__(context)
+        self._reducer = create_reducer(algorithm, context)
+
+    def allreduce(self, vec: Array) -> None:
+        self._reducer.allreduce(vec)
 
 
 class CoreSteps(WorkerSteps):

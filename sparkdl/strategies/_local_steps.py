@@ -16,9 +16,10 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.defaults.local_steps import EXACT_BITS, is_algorithm_specified
 from sparkdl.distributed.context import WorkerContext, split_rank_state
-from sparkdl.distributed.reduce.reduction import MEMORY, ReducerSteps
+from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.optim import Adam, AdamW, Muon
 from sparkdl.optim.muon import Ranks
+from sparkdl.strategies._core_steps import ReducerSteps
 from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, StepVector, TrainState

@@ -17,10 +17,10 @@ from sparkdl.comm import Transport, barrier
 from sparkdl.comm.transport.memory_sharing import shared_zeros
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps, allgather_numbers
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.reduce.reduction import ReducerSteps
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.errors import ConfigError
 from sparkdl.simulate import SimulatedHogwild, SimulatedStrategy
+from sparkdl.strategies._core_steps import ReducerSteps
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import PartialResult, StepStats, StepVector, TrainState, apply_update

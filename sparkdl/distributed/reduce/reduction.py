@@ -17,7 +17,7 @@ from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS
 from sparkdl.comm.compress import Compressor, CompressorState, compressed_allreduce
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.in_process import InProcessTransport
-from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.context import WorkerContext
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.train import StepVector
@@ -66,17 +66,6 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
     reducer = AllReducer(comm, table=known and [AlgorithmChoice(*row) for row in known])
     context.run.strategy_state["table"] = [list(choice) for choice in reducer.table]
     return reducer
-
-
-class ReducerSteps(WorkerSteps):
-    """Base class of training steps whose allreduce algorithm is configured, or chosen by a benchmark."""
-
-    def __init__(self, context: WorkerContext, algorithm: str = "auto") -> None:
-        super().__init__(context)
-        self._reducer = create_reducer(algorithm, context)
-
-    def allreduce(self, vec: Array) -> None:
-        self._reducer.allreduce(vec)
 
 
 def _explain_hierarchical_allreduce_requirements(algorithm: str, actual_placement: str) -> str:

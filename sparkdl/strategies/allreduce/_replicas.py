@@ -14,11 +14,10 @@ from sparkdl.comm.collectives import allgatherv
 from sparkdl.core import ring_allreduce
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.reduce.reduction import ReducerSteps
 from sparkdl.nn import CommunicationHooks
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.optim.muon import Ranks
-from sparkdl.strategies._core_steps import CoreSteps
+from sparkdl.strategies._core_steps import CoreSteps, ReducerSteps
 from sparkdl.train import StepStats, StepVector, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient

@@ -14,10 +14,10 @@ from sparkdl._typing import Array
 from sparkdl.backends.base import Backend, BroadcastRef, Shards, TaskSlots
 from sparkdl.data import ShardHandle
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduce.reduction import ReducerSteps
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NON_NEGATIVE
 from sparkdl.nn import Ctx
+from sparkdl.strategies._core_steps import ReducerSteps
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.lbfgs.solver import Solver, allocate_curvature_history, compute_full_gradient
 from sparkdl.strategies.peer import PeerStrategy
