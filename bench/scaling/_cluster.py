@@ -148,9 +148,9 @@ def load_problem(name: str, folder: Path, sample_rows: int | None = None) -> tup
 
 
 @contextmanager
-def open_simulation(problem: Problem) -> Iterator[Simulation]:
+def open_simulation(problem: Problem, **settings: Any) -> Iterator[Simulation]:
     """Read a problem's rows for the duration of a `with` block."""
-    request = resolve_arguments(problem.train, problem.spec, FitSettings(problem.net))
+    request = resolve_arguments(problem.train, problem.spec, FitSettings(problem.net, **settings))
     with read_data(request) as dataset:
         yield Simulation(request, dataset)
 

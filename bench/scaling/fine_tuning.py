@@ -12,12 +12,12 @@ are long, and their time is divided by that factor and stands for all steps. The
 so it is longer than on a cluster with a core for each worker.
 
 Beyond 64 cores, the steps are simulated on hosts of 16 cores at 10 Gbit/s. The time around them is that of the largest
-real run, plus the planner's estimate for starting the further workers. ResNet-20 trains from scratch on 50,000 images.
-Its steps are always simulated, because the latency of synchronized batch normalization decides their time, and its
-call lacks reading and validation.
+real run, plus the planner's estimate for starting the further workers. ResNet-20 trains from scratch on 50,000 images,
+with the settings of `bench.deep.image_batches`. Its steps are always simulated, and its call lacks reading and
+validation.
 
-The minibatches and the transformers' dropout do not depend on the cores, so every point has the loss of a fit on one
-core, up to rounding. `bench.deep.updates` compares that loss with the loss of small batches.
+The minibatches and the transformers' dropout do not depend on the cores, so each of their points has the loss of a fit
+on one core, up to rounding. `bench.deep.updates` compares that loss with the loss of small batches.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from bench.data.folder import require_data
+from bench.deep.image_batches import SETTINGS as RESNETS
 from bench.scaling import _cluster
 from bench.scaling._cluster import BIT_S, CORES_PER_HOST, WITHIN_HOST, describe_link, open_simulation
 from bench.scaling._fits import ROOT, Problem
@@ -63,7 +64,6 @@ MODELS = {
     "minilm": ("sentence-transformers/all-MiniLM-L6-v2", "language/reviews.parquet", "text", "label"),
     "smollm2": ("HuggingFaceTB/SmolLM2-135M-Instruct", "language/restaurants.parquet", "prompt", "answer"),
 }
-RESNET = "resnet20"
 RESNET_ROWS = 50_000
 # The least speedup over one core, by model, rows, cores and what is timed.
 TARGETS = {
@@ -255,10 +255,10 @@ def measure_transformer(name: str, rows: int, cores: Sequence[int]) -> list[Poin
     return sorted(points)
 
 
-def simulate_resnet(cores: Sequence[int]) -> Iterator[Point]:
-    """Simulate the default fit of ResNet-20 on one core and on each number of cores."""
-    problem, _ = _cluster.load_problem(RESNET, Path())
-    with open_simulation(problem) as simulation:
+def simulate_resnet(name: str, cores: Sequence[int]) -> Iterator[Point]:
+    """Simulate a fit of ResNet-20 on one core and on each number of cores."""
+    problem, _ = _cluster.load_problem("resnet20", Path())
+    with open_simulation(problem, **RESNETS[name]) as simulation:
         for count in sorted({1, *cores}):
             point = simulation.simulate(RESNET_ROWS, count)
             steps_s = simulation.plan(RESNET_ROWS, count).fit_spec.total_steps * point.step_s
@@ -268,9 +268,9 @@ def simulate_resnet(cores: Sequence[int]) -> Iterator[Point]:
 
 def measure(name: str, rows: int, cores: Sequence[int]) -> pd.DataFrame:
     """Return the times and the speedups of one model, with a row for each number of cores."""
-    table = pd.DataFrame(simulate_resnet(cores) if name == RESNET else measure_transformer(name, rows, cores))
+    table = pd.DataFrame(simulate_resnet(name, cores) if name in RESNETS else measure_transformer(name, rows, cores))
     table.insert(0, "model", name)
-    table.insert(1, "rows", RESNET_ROWS if name == RESNET else rows)
+    table.insert(1, "rows", RESNET_ROWS if name in RESNETS else rows)
     return table.assign(call=table.call_s[0] / table.call_s, steps=table.steps_s[0] / table.steps_s)
 
 
@@ -304,7 +304,7 @@ def plot(results: pd.DataFrame, path: Path) -> None:
 
 def main() -> None:
     """Print a table for each model, and exit with an error if a target is missed."""
-    names = [*MODELS, RESNET]
+    names = [*MODELS, *RESNETS]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("models", nargs="*", metavar="MODEL", default=names, help=", ".join(names))
     parser.add_argument("--rows", type=int, nargs="+", default=[10_000], help="of the transformers' fits")
@@ -317,7 +317,7 @@ def main() -> None:
     os.environ["PYSPARK_PYTHON"] = sys.executable
     results = json.loads(args.json.read_text()) if args.json and args.json.exists() else []
     for name in args.models:
-        for rows in [RESNET_ROWS] if name == RESNET else args.rows:
+        for rows in [RESNET_ROWS] if name in RESNETS else args.rows:
             if any((row["model"], row["rows"]) == (name, rows) for row in results):
                 continue
             table = measure(name, rows, args.cores)
