@@ -40,7 +40,7 @@ def main() -> None:
         started = time.process_time()
         model = sparkdl.fit(rows[~is_test], "resnet20", SPEC, workers=1, **settings)
         seconds = time.process_time() - started
-        valid = {key: model.history[-1][f"val_{key}"] for key in ("loss", "accuracy")}
+        valid = {key: model.history[f"val_{key}"][-1] for key in ("loss", "accuracy")}
         print(f"{name}: {seconds:.0f} CPU s, validation {valid}, test {model.evaluate(rows[is_test])}", flush=True)
 
 
