@@ -26,7 +26,7 @@ def step(
 ) -> Stats:
     """Take this worker's local step number `t`, counted from 0.
 
-    `exchange` calls `find_peers` and `mix`. By default it follows the update, and with `mixes_first` it precedes it.
+    `exchange` calls `find_peers` and `mix`. The exchange follows the update, unless `mixes_first` is set.
     """
     gradient = compute_gradient()
     is_due = (t + 1) % period == 0

@@ -21,7 +21,7 @@ ComputeGradient = Callable[[], Gradient]
 """Run the forward and the backward pass on this worker's rows of the step's minibatch."""
 
 Update = Callable[[Gradient], Stats]
-"""Divide a gradient by its rows, let the optimizer change the weights in place, and return the step's statistics."""
+"""Divide a summed gradient by its row count, run the optimizer step in place, and return the step's statistics."""
 
 Broadcast = Callable[[Array], AbstractContextManager[Any]]
 """Send weights from the driver to the executors. The context yields a reference to the weights, and then frees them."""

@@ -1,4 +1,4 @@
-"""Base classes of the trainers that run on each rank: their allreduce, and the timing around a step of the core."""
+"""Base classes of per-rank trainers, which select the allreduce algorithm and time the steps of `sparkdl.core`."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class Mixer:
     def _open_parts(
         self, selections: Mapping[int, Selection], own: Mapping[int, tuple[Array, Array]], source: int, incoming: Array
     ) -> Iterator[Iterable[tuple[Array, Array, Array]]]:
-        """Lock the vectors, and yield each one's exchanged part with the source's values and this rank's."""
+        """Lock the vectors, and yield (local values, received values, values to subtract) for each vector."""
         selection = selections.get(source)
         exact, message = own[source]
         theirs, sent = map(self._unpack, (incoming, message))

@@ -79,7 +79,7 @@ class LockstepSteps(ReducerSteps):
 class AllReduceSteps(LockstepSteps, CoreSteps):
     """Base class of the trainers that run `core.ring_allreduce.step`. Each subclass has its own `reduce_gradient`."""
 
-    _exchange: EmbeddingExchange | None = None  # how sparse embedding rows travel, or None for dense gradients
+    _exchange: EmbeddingExchange | None = None  # exchanges sparse embedding rows; None for dense gradients
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext, is_replicated: bool) -> None:
         super().__init__(context, algorithm, is_replicated)
