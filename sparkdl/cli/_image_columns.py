@@ -12,7 +12,7 @@ from sparkdl.api.autoconfig.opening import open_folder
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.credentials import redact
 from sparkdl.data.io.image_files import LABEL
-from sparkdl.data.spec import SEGMENTATION
+from sparkdl.data.layouts.matching import MASK
 from sparkdl.errors import ConfigError
 from sparkdl.resources import is_cluster_driver
 from sparkdl.storage.filesystems import is_remote
@@ -39,7 +39,7 @@ def reads_image_folder(args: argparse.Namespace) -> bool:
     is_local = getattr(args, "may_be_folder", False) and not is_remote(args.data)
     folder = open_folder(args.data, args.label or (), is_required=False) if is_local else None
     has_format = hasattr(args, "may_be_folder") and (args.format or "").lower() in IMAGE_FORMATS
-    return has_format or (folder is not None and folder.has_images and folder.task != SEGMENTATION)
+    return has_format or (folder is not None and folder.has_images and folder.label != MASK)
 
 
 def apply_layout(args: argparse.Namespace, spark: SparkSession | None) -> dict[str, Any]:

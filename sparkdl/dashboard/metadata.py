@@ -11,6 +11,7 @@ import sparkdl
 from sparkdl.credentials import redact
 from sparkdl.dashboard.network import describe_network
 from sparkdl.data import DataInfo
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.nn import Model
 from sparkdl.nn.bags import count_bags
 
@@ -38,13 +39,10 @@ def _describe_data(info: DataInfo) -> dict[str, Any]:
     names = info.spec.features
     classes = info.classes
     counts = info.class_counts or ()
+    task = info.spec.task_name if info.spec.task_state else get_label_kind(info.spec).task
     return {
         "label": info.spec.label_name,
-        **(
-            {"task": info.spec.task_name}
-            if info.spec.task_state or info.spec.has_masks or info.spec.has_answers
-            else {}
-        ),
+        **({"task": task} if task else {}),
         "features": [*names[:MAX_NAMES]],
         "features_in_all": len(names),
         "training_rows": info.train_rows,

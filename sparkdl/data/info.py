@@ -12,13 +12,13 @@ from sparkdl._typing import Array, Label, Shape
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.label_formats import get_label_format
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec, spec_from_json, spec_to_json
 from sparkdl.data.stats.input_profile import InputProfile
 from sparkdl.data.stats.label_stats import LabelSummary
-from sparkdl.data.step_labels import encode_step_labels
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -171,12 +171,10 @@ class DataInfo:
 
     def encode_stored_labels(self, stored: Array) -> Array:
         """Convert the labels of a fit's shards to int64 class indices or float64 targets. Ignored positions get -1."""
-        if self.labels is not None and self.spec.has_steps:
-            width = self.shape[0] if self.spec.pad else self.target_shape[0]
-            return encode_step_labels(stored, self.labels, width, pads_start=self.spec.pad)
-        if self.labels is not None and stored.ndim > 1:
-            return np.where(stored == self.spec.unlabelled, -1, self.labels.encode(stored, unknown=-1))
-        return stored.astype(np.float64, copy=False) if self.labels is None else self.labels.encode(stored)
+        if self.labels is None:
+            return stored.astype(np.float64, copy=False)
+        shape = self.shape if self.spec.pad else self.target_shape
+        return get_label_kind(self.spec).encode(self.spec, stored, self.labels, shape)
 
     def get_shard_start_row(self, shard_index: int) -> int:
         """Find the global index of a shard's first training row.
@@ -281,8 +279,3 @@ def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:
     Older models saved a flat list that was never applied to the outputs, so that format is ignored.
     """
     return (tuple(stored[0]), tuple(stored[1])) if stored and isinstance(stored[0], list) else None
-
-
-def describe_view(info: DataInfo) -> tuple[Shape, bool, float]:
-    """Return what decides which pixels of an image a model of masks predicts."""
-    return info.target_shape, info.spec.resize == "crop", info.spec.crop_fraction or 1

@@ -8,122 +8,42 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
 
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._images import PixelRange
 from sparkdl._text import format_suggestion
-from sparkdl._typing import Shape
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.io.arrow import (
-    fits_int64,
     get_logical_type,
     is_binary_type,
-    is_integral_type,
-    is_list,
     is_ml_vector_type,
     is_number,
     is_spark_image_type,
     is_text,
 )
 from sparkdl.data.io.periods import get_period
-from sparkdl.data.io.quantities import is_time_span
-from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
+from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.shards.records import format_column_dtypes
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.storage_fields import (
+    PARTS_REMEDY,
+    StorageField,
+    build_type_error,
+    choose_array_column_storage,
+    choose_storage_dtype,
+    get_max_float,
+)
 from sparkdl.data.tabular.columns import align_column_types, build_record_dtype, resolve_column_encoding
 from sparkdl.data.tabular.companions import add_companions
 from sparkdl.data.tabular.identifiers import declare_integer_categories
-from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.kinds.times import Time
-from sparkdl.data.vision.payloads import MASK_DTYPE
 from sparkdl.data.vision.values import holds_image_files
-from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import DataError
 
-TEXT_REMEDY = "Convert strings to numbers first, for example with StringIndexer and OneHotEncoder."
-TIME_REMEDY = "Convert times to numbers first, for example with unix_timestamp, hour or dayofweek."
-PARTS_REMEDY = "Select the nested fields that you need as separate columns."
 UNTYPED_REMEDY = "Read the column as strings, so that leading zeros survive."
 SCALAR_LABELS = ("bool", "int", "float", "string")
-
-
-@dataclass(frozen=True)
-class StorageField:
-    """Describes how input columns become one stored array of features or labels: its source, dtype and shape.
-
-    Attributes:
-        columns: Source columns.
-        kind: "scalars", "list", "vector", "binary" or "image" for arrays, "table" for tabular features, and "bool",
-            "int", "float" or "string" for scalar labels. "mask" and "steps" are labels with a class per position.
-        dtype: Storage dtype. Scalars of mixed types list one per column, as in "int32,float32".
-        shape: Shape of one sample, or None until a row has been seen.
-        depth: Nesting depth of a list column.
-        channels: Number of image channels to convert to.
-        keep: Convert nulls to NaN and accept non-finite values.
-        table: The columns of a tabular field.
-        resize: Image resizing method.
-        learnt: Whether `shape` was inferred from the first row.
-        largest: Largest magnitude that the training dtype can represent.
-        formats: For scalar columns, the number format in which each reads strings. Empty for plain numbers.
-        pads: Whether lists are padded or cut at their start to fit `shape`.
-        crop_fraction: Share of each side that is kept of a resized image.
-        reduces_jpegs: Whether large JPEG files are decoded at a reduced size.
-        pixel_range: The values that become black and white in image files of more than 8 bits.
-        payloads: What the shards store instead of an image's pixels: "originals" for random crops, or "files" where
-            those are smaller.
-    """
-
-    columns: tuple[str, ...]
-    kind: str
-    dtype: str
-    shape: Shape | None = ()
-    depth: int = 0
-    channels: int | None = None
-    keep: bool = False
-    table: tuple[TableColumn, ...] = ()
-    resize: str = "none"
-    learnt: bool = False
-    largest: float = float(np.finfo(np.float64).max)
-    formats: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
-    pads: bool = dataclasses.field(default=False, kw_only=True)
-    crop_fraction: float = dataclasses.field(default=1.0, kw_only=True)
-    reduces_jpegs: bool = dataclasses.field(default=False, kw_only=True)
-    pixel_range: PixelRange | None = dataclasses.field(default=None, kw_only=True)
-    payloads: Literal["none", "files", "originals"] = dataclasses.field(default="none", kw_only=True)
-    # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
-    _is_legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
-
-    @property
-    def name(self) -> str:
-        """Name of the first input column that the features or labels are read from."""
-        return self.columns[0]
-
-    @property
-    def view(self) -> ImageView:
-        """How images or masks are fitted to `shape`."""
-        size = (self.shape[0], self.shape[1]) if self.shape else None
-        decoding = self._is_legacy, self.reduces_jpegs, self.pixel_range
-        return ImageView(size, self.channels, self.resize, self.crop_fraction, *decoding)
-
-    @property
-    def has_declared_shape(self) -> bool:
-        """Whether the sample shape comes from the spec or schema, rather than from the first row."""
-        return self.shape is not None and not self.learnt
-
-    @property
-    def column_dtypes(self) -> list[str]:
-        """The NumPy dtype in which each input column's values are stored."""
-        types = self.dtype.split(",")
-        return types if len(types) > 1 else types * len(self.columns)
-
-    @property
-    def row_bytes(self) -> int:
-        """Stored size of one sample in bytes. Valid once the shape is known."""
-        size = np.dtype(self.dtype).itemsize
-        return size if parse_record_layout(self.dtype) else size * math.prod(self.shape or ())
 
 
 @dataclass(frozen=True)
@@ -172,21 +92,21 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
     features = _choose_feature_storage(spec, _add_column_per_vector_element(spec, schema))
     label = _choose_target_storage(spec, schema) if _has_targets(spec) else None
     if spec.weight is not None and not is_number(get_logical_type(schema.field(spec.weight).type)):
-        raise _build_type_error(
+        raise build_type_error(
             spec.weight, schema, "a weight must be a number", "Cast it, or name another column in data.weight."
         )
     if spec.valid_column is not None and not pa.types.is_boolean(
         get_logical_type(schema.field(spec.valid_column).type)
     ):
         rule = "data.valid_column must be a boolean column, true for validation rows"
-        raise _build_type_error(spec.valid_column, schema, rule, "Cast it to boolean.")
+        raise build_type_error(spec.valid_column, schema, rule, "Cast it to boolean.")
     for name in spec.text:
         if not is_text(get_logical_type(schema.field(name).type)):
-            raise _build_type_error(name, schema, "data.text requires strings", UNTYPED_REMEDY)
+            raise build_type_error(name, schema, "data.text requires strings", UNTYPED_REMEDY)
     for name in spec.key:
         kind = get_logical_type(schema.field(name).type)
         if pa.types.is_nested(kind) or pa.types.is_null(kind):
-            raise _build_type_error(
+            raise build_type_error(
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
             )
     images = features.columns if features.kind == "image" else [c.name for c in features.table if c.source == "image"]
@@ -251,7 +171,7 @@ def _add_column_per_vector_element(spec: DataSpec, schema: pa.Schema) -> pa.Sche
     require_columns_exactly_once(spec.entries, schema.names)
     for name, entries in spec.entries.items():
         if not _is_single_array_column([get_logical_type(schema.field(name).type)]):
-            raise _build_type_error(name, schema, "it must be a vector or an array of numbers, as in training")
+            raise build_type_error(name, schema, "it must be a vector or an array of numbers, as in training")
         for entry in entries:
             schema = schema.append(pa.field(entry, pa.float64()))
     return schema
@@ -269,9 +189,9 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
     if spec.image == "encoded" and not (len(kinds) == 1 and holds_image_files(kind)):
-        raise _build_type_error(spec.features[0], schema, "encoded images must be one column of bytes or paths")
+        raise build_type_error(spec.features[0], schema, "encoded images must be one column of bytes or paths")
     if spec.image == "spark" and not (len(kinds) == 1 and is_spark_image_type(kind)):
-        raise _build_type_error(
+        raise build_type_error(
             spec.features[0], schema, 'image="spark" needs one struct column from the image data source'
         )
     is_scored_array = not _has_targets(spec) and not spec.columns and spec.image == "none"
@@ -284,7 +204,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if spec.numbers is not None:
         if not all(map(is_number, kinds)):
             rule = 'data.numbers and the default model, "tabular", need one column per feature'
-            raise _build_type_error(spec.features[0], schema, rule, "Choose another model, such as mlp.")
+            raise build_type_error(spec.features[0], schema, rule, "Choose another model, such as mlp.")
         return _choose_tabular_storage(declare_integer_categories(spec, schema), kinds)
     if all(map(is_number, kinds)):
         return _choose_scalar_column_storage(spec, kinds)
@@ -295,7 +215,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         return replace(field, pixel_range=spec.pixel_range, _is_legacy=not spec.reading.normalizes_images)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
-    field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)
+    field = choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)
     field = replace(field, pads=spec.pad and spec.shape is not None)
     # NaN in place of a null needs a float.
     return replace(field, dtype=str(np.result_type(field.dtype, spec.dtype)), keep=True) if keep else field
@@ -345,47 +265,13 @@ def _choose_scalar_column_storage(spec: DataSpec, arrow_types: list[pa.DataType]
             f"data.shape {spec.shape} holds {math.prod(spec.shape)} values, but data.features names {n} columns. "
             "Correct one of them."
         )
-    types = [_choose_storage_dtype(kind, "float64") for kind in arrow_types]
+    types = [choose_storage_dtype(kind, "float64") for kind in arrow_types]
     if keep:  # NaN in place of a null needs a float
         types = [str(np.result_type(t, np.float32)) for t in types]
     field = StorageField(spec.features, "scalars", format_column_dtypes(types), spec.shape or (n,), keep=keep)
     if spec.standardize or spec.mean is not None:
         return field
-    return replace(field, largest=min(field.largest, _max_float(spec.dtype) / abs(spec.scale)))
-
-
-def _choose_array_column_storage(
-    columns: tuple[str, ...], arrow_type: pa.DataType, shape: Shape | None, training_dtype: str, is_label: bool = False
-) -> StorageField:
-    """Choose the storage dtype and shape of a list or vector column. `training_dtype` is the training dtype."""
-    if is_ml_vector_type(arrow_type):
-        return StorageField(columns, "vector", training_dtype, shape)
-    depth, element = unnest(arrow_type)
-    if not is_number(element):
-        remedy = _suggest_numeric_conversion(element)
-        raise DataError(
-            f"column {columns[0]!r} has type {arrow_type}, but its elements must be numbers. {remedy}".rstrip()
-        )
-    if depth > 1 and not is_label and shape is not None and (len(shape) < depth or math.prod(shape[depth:]) > 1):
-        raise DataError(
-            f"column {columns[0]!r} holds lists nested {depth} deep, which needs a data.shape of {depth} sizes, one "
-            f"per level; got {shape}."
-        )
-    return StorageField(columns, "list", _choose_storage_dtype(element, training_dtype), shape, depth)
-
-
-def _choose_storage_dtype(element_type: pa.DataType, training_dtype: str) -> str:
-    """Choose the storage dtype for an Arrow type. Unsigned integers become the signed type that Spark uses."""
-    signed = {"bool": "uint8", "uint8": "int16", "uint16": "int32", "uint32": "int64"}
-    if fits_int64(element_type):
-        return "int64" if pa.types.is_decimal(element_type) else signed.get(str(element_type), str(element_type))
-    if pa.types.is_floating(element_type):
-        return training_dtype if pa.types.is_float64(element_type) else "float32"
-    return "float64"
-
-
-def _max_float(dtype: str) -> float:
-    return float(np.finfo(dtype).max)
+    return replace(field, largest=min(field.largest, get_max_float(spec.dtype) / abs(spec.scale)))
 
 
 def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
@@ -393,88 +279,9 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if spec._target_maker is not None:
         no_rows = pa.record_batch({name: pa.nulls(0, schema.field(name).type) for name in spec.required_columns})
         made = tuple(spec._target_maker.make_targets(no_rows, spec).schema.names)
-        field = StorageField(made, "scalars", "float64", (len(made),), largest=_max_float(spec.dtype))
+        field = StorageField(made, "scalars", "float64", (len(made),), largest=get_max_float(spec.dtype))
         if not spec._target_maker.copies_features:
             return field
         features = _choose_feature_storage(spec, schema)
         return field if features.table else replace(features, dtype="float64", keep=False, largest=field.largest)
-    names = spec.label_columns
-    kinds = [get_logical_type(schema.field(name).type) for name in names]
-    if spec.has_masks:
-        return _choose_mask_storage(spec, kinds[0], schema)
-    if spec.has_steps:
-        element = get_logical_type(kinds[0].value_type) if is_list(kinds[0]) else pa.binary()
-        if not (is_text(element) or is_number(element) or pa.types.is_null(element)):
-            raise _build_type_error(names[0], schema, "tagging needs a list of classes", "Split or cast the column.")
-        return StorageField(names, "steps", "str", (spec._label_length or 1,))
-    if spec.tags:
-        accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (fits_int64, "integers")
-        has_lists = is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())
-        if not (has_lists or is_text(kinds[0])):
-            raise _build_type_error(names[0], schema, f"data.tags needs lists of {noun}", "Split or cast the column.")
-        return StorageField(names, "tags", "uint8", (len(spec.tags),))
-    if len(names) == 1:
-        if is_list(kinds[0]) and is_text(kinds[0].value_type):
-            raise _build_type_error(names[0], schema, 'lists of tags need the loss "binary_cross_entropy"')
-        return _choose_single_label_storage(names[0], spec.target, spec.dtype, schema)
-    for name, kind in zip(names, kinds, strict=True):
-        if not is_number(kind):
-            remedy = "Convert it to 0 and 1, or train a separate model for its classes."
-            raise _build_type_error(name, schema, "each of several labels must be a number or a boolean", remedy)
-    return StorageField(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
-
-
-def _choose_mask_storage(spec: DataSpec, kind: pa.DataType, schema: pa.Schema) -> StorageField:
-    if not (holds_image_files(kind) or (is_list(kind) and is_number(unnest(kind)[1]))):
-        rule = "segmentation needs masks: PNG files as bytes or paths, or nested lists of classes"
-        raise _build_type_error(spec.label_name, schema, rule, 'For one class per image, use a network such as "cnn".')
-    size = spec.shape[:2] if spec.shape and spec.resize != "none" else None
-    fraction = spec.crop_fraction or 1.0
-    return StorageField(spec.label_columns, "mask", MASK_DTYPE, size, resize=spec.resize, crop_fraction=fraction)
-
-
-def _choose_single_label_storage(name: str, target_kind: str, training_dtype: str, schema: pa.Schema) -> StorageField:
-    kind = get_logical_type(schema.field(name).type)
-    if target_kind == "values":
-        if is_number(kind) or is_text(kind):
-            return StorageField((name,), "float", "float64", largest=_max_float(training_dtype))
-        if not (is_list(kind) or is_ml_vector_type(kind)):
-            remedy = _suggest_numeric_conversion(kind)
-            raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
-        field = _choose_array_column_storage((name,), kind, None, "float64", is_label=True)
-        return replace(field, dtype="float64", largest=_max_float(training_dtype))
-    if is_text(kind):
-        return StorageField((name,), "string", "str")
-    if not is_number(kind):
-        remedy = "Cast it to a string or a number."
-        if is_list(kind) or is_ml_vector_type(kind):
-            remedy = "If it is one-hot, pass the class index instead, such as the input of OneHotEncoder."
-        if is_list(kind):
-            remedy += ' For array targets, use a regression loss, such as "mse".'
-            remedy += ' For one class per step, set the task "tagging".'
-        raise _build_type_error(name, schema, "a class label must be a number, a boolean or a string", remedy)
-    if pa.types.is_boolean(kind):
-        return StorageField((name,), "bool", "int64")
-    if is_integral_type(kind):
-        return StorageField((name,), "int", "int64")
-    return StorageField((name,), "float", "float64")
-
-
-def _suggest_numeric_conversion(arrow_type: pa.DataType) -> str:
-    """Return advice on converting a column of this type to numbers."""
-    arrow_type = get_logical_type(arrow_type)
-    if is_text(arrow_type):
-        return TEXT_REMEDY
-    if is_time_span(arrow_type):
-        return "Convert it to a number first, for example to seconds."
-    if pa.types.is_temporal(arrow_type):
-        return TIME_REMEDY
-    return PARTS_REMEDY if pa.types.is_struct(arrow_type) or pa.types.is_map(arrow_type) else ""
-
-
-def _build_type_error(name: str, schema: pa.Schema, rule: str, remedy: str = "") -> DataError:
-    kind = schema.field(name).type
-    if pa.types.is_null(kind):
-        return DataError(f"column {name!r} holds nothing but nulls. Check its source, or use another column.")
-    shown = "vector" if is_ml_vector_type(kind) else kind
-    return DataError(f"column {name!r} has type {shown}, but {rule}. {remedy}".rstrip())
+    return get_label_kind(spec).choose_storage(spec, schema)

@@ -15,8 +15,8 @@ from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.autoconfig.inference import infer_network
+from sparkdl.api.autoconfig.label_detection import resolve_label
 from sparkdl.api.autoconfig.selection import Selection
-from sparkdl.api.autoconfig.targets import choose_position_network, resolve_mask_target
 from sparkdl.api.frames import convert_frame, is_rdd
 from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame, require_batch
 from sparkdl.api.torch.modules import import_network_and_loss
@@ -218,8 +218,8 @@ def _choose_network(
         return spec, param_values["network"]
     if choose_task(spec, None).network is not None:
         return spec, "tabular"  # which stands for the task's own
-    if (labeled := resolve_mask_target(df, spec, param_values.get("loss"), None)[0]).label_position:
-        return spec, choose_position_network(df, labeled)
+    if (network := resolve_label(df, spec, param_values.get("loss"), None).network) is not None:
+        return spec, network
     if not full_batch:
         return _infer_network(df, spec, param_values.get("initialModel"))
     # The presets use dropout, which L-BFGS does not support.

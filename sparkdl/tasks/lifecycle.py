@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 from sparkdl.data import DataFiles, DataInfo, DataSpec
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.files import FileDataset, open_file_dataset
@@ -19,8 +19,9 @@ from sparkdl.data.io.options import ReaderOptions
 from sparkdl.data.names import select_fields
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Loss, Model
+from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.transforms.features import remove_head
+from sparkdl.nn.zoo.sequence import trim_padding
 from sparkdl.train import Metric
 
 SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "mean": "--mean", "future": "--future"}
@@ -76,6 +77,14 @@ class Outcome(NamedTuple):
     days: float = 0.0
 
 
+class StoredClasses(NamedTuple):
+    """The metric of stored predictions with a class per position, their shape if fixed, and each class's value."""
+
+    metric: Metric
+    shape: Shape
+    values: Array
+
+
 class TaskLifecycle:
     """The part of a `Task` that is not in the extension API. The defaults suit a task that predicts single rows.
 
@@ -85,6 +94,7 @@ class TaskLifecycle:
         network: The name in `fit` and `model.name` of a network that only this task builds.
         feature_kinds: The column kinds that the task can read. Empty means all.
         searchable_keys: The dotted configuration keys of the task's own section that a search may vary.
+        listed_loss: The name of the loss that an inferred configuration lists, so that users can add its options.
         has_tags: Whether the label may be a list of tags.
         reads_histories: Whether a prediction needs the earlier rows of its group, and is not aligned with the input.
         score_options: The options of `score_frame`, with their defaults.
@@ -106,6 +116,7 @@ class TaskLifecycle:
     network: ClassVar[str | None] = None
     feature_kinds: ClassVar[tuple[str, ...]] = ()
     searchable_keys: ClassVar[tuple[str, ...]] = ()
+    listed_loss: ClassVar[str | None] = None
     has_tags: ClassVar[bool] = False
     reads_histories: ClassVar[bool] = False
     score_options: ClassVar[Mapping[str, Any]] = {"k": 0}
@@ -158,6 +169,10 @@ class TaskLifecycle:
     def suggest_column_kinds(self, features: Sequence[str]) -> dict[str, dict[str, Any]]:
         """Return the entries of [data.columns] that an inferred configuration needs."""
         return {}
+
+    def suggest_network(self, reads_words: bool) -> tuple[str, str] | None:
+        """Return the default network for the task's kind of label, and the reason. None leaves it to the features."""
+        return None
 
     # Stored state
 
@@ -222,6 +237,10 @@ class TaskLifecycle:
         if data.classes:
             return x, rng.integers(0, shape[-1], (rows, *shape[:-1]))
         return x, rng.random((rows, *shape))
+
+    def adapt_sequence_network(self, net: Layer) -> Layer:
+        """Return a sequence network of the model zoo with the outputs that the task needs."""
+        return trim_padding(net)
 
     def count_activations(self, model: Model, data: DataInfo, rows: float) -> float:
         """Count the values that a pass over `rows` keeps inside the layers, beyond the layers' outputs."""
@@ -293,6 +312,13 @@ class TaskLifecycle:
         """
         return None
 
+    def require_importance(self) -> None:
+        """Raise ConfigError unless the importance of the features can be measured."""
+
+    def draw_labels(self, stored: Array, data: DataInfo) -> Iterable[Array]:
+        """Return an RGB image of each stored label, if the labels are images."""
+        return ()
+
     def replace_label(self, spec: DataSpec, label: str) -> DataSpec:
         """Return `spec` with another column for the metrics to read. Raise ConfigError if the label is the target."""
         raise ConfigError(
@@ -342,6 +368,14 @@ class TaskLifecycle:
     def name_output_partition(self, partition: str) -> str:
         """Name the column that partitions the predictions for a lake with this partition column."""
         return partition
+
+    def describe_view(self, data: DataInfo) -> object:
+        """Return what decides which part of a row is predicted. Only versions with equal views can be compared."""
+        return None
+
+    def describe_stored_classes(self, data: DataInfo) -> StoredClasses | None:
+        """Say how to check stored predictions that hold classes without probabilities, if the task's do."""
+        return None
 
     def describe_outcome(self) -> Outcome | None:
         """Say how to check a stored prediction, or return None if its row has the inputs and gets the label."""

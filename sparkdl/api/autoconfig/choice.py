@@ -9,16 +9,15 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.features import Kinds, select_features
-from sparkdl.api.autoconfig.kinds import DEFAULT_LANGUAGE_MODEL, DEFAULT_TAGGER
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.data.io.arrow import get_element_type, is_text
 from sparkdl.data.ml_attributes import MAX_ENTRIES
-from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING
 from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.tasks import Task
+from sparkdl.tasks.registry import TASKS
 
 ARRAY_VALID_FRACTION = 0.15
 
@@ -89,9 +88,6 @@ class Situation(NamedTuple):
 
 # The first rule that applies names the network, and gives the reason.
 NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
-    ("unet", "the label holds masks", lambda s: s.given.task == SEGMENTATION),
-    (DEFAULT_TAGGER, "the label holds a tag per word", lambda s: s.given.task == TAGGING and s.holds_words),
-    ("lstm_classifier", "the label holds a class per step", lambda s: s.given.task == TAGGING),
     (DEFAULT, "data.columns is set", lambda s: s.given.has_columns),
     ("cnn", "data.image is set", lambda s: s.given.has_image_options),
     ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.door.follows_shape),
@@ -120,20 +116,22 @@ def choose(
         features = {first.name: {"kind": "sparse_vector", **first.words}} if len(features) == 1 else features
     situation = Situation(first, features[first.name]["kind"], given, door)
     default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(situation))
-    if (unlabeled := given.unlabeled_task) is not None:
+    unlabeled = given.unlabeled_task
+    named = given.task if given.label_kind or unlabeled else None
+    if unlabeled is not None:
         features |= unlabeled.suggest_column_kinds(list(features))
-        default = DEFAULT_LANGUAGE_MODEL if given.task == GENERATION else unlabeled.network or DEFAULT
-        reason = f"the task is {unlabeled.name}"
+        default, reason = unlabeled.network or DEFAULT, f"the task is {unlabeled.name}"
+    if named is not None:
+        default, reason = TASKS[named].suggest_network(situation.holds_words) or (default, reason)
     network = given.network or default
     options: dict[str, Any] = {}
     # Other networks take the columns as they are.
     if network in (DEFAULT, *TABLE_NETWORKS) and not given.has_image_options:
         options["columns"] = _select_declared(features)
-    if given.task == TAGGING:
-        options |= {"pad": situation.kind == "recording"}
-    elif unlabeled is None and default != "unet":
+    if named is None:
         options |= _choose_array_options(situation, network, default)
-    named = given.task if given.task in (SEGMENTATION, TAGGING) or unlabeled is not None else None
+    else:
+        options["pad"] = situation.kind == "recording"
     return InferredConfig(
         data,
         features,

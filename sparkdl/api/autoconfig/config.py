@@ -13,9 +13,8 @@ import jinja2
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.credentials import redact
-from sparkdl.data.spec import SEGMENTATION
 from sparkdl.nn import Loss
-from sparkdl.tasks.registry import MULTILABEL, NETWORK_TASKS, REGRESSION
+from sparkdl.tasks.registry import MULTILABEL, NETWORK_TASKS, REGRESSION, TASKS
 
 
 @dataclass(frozen=True)
@@ -52,8 +51,8 @@ class InferredConfig:
     @property
     def loss(self) -> str | None:
         """The name of the loss, or None if the default one applies."""
-        if self.task == SEGMENTATION:
-            return "softmax_cross_entropy"
+        if self.task is not None:
+            return TASKS[self.task].listed_loss
         if self.regression:
             return "mse"
         return "binary_cross_entropy" if self.multilabel else None

@@ -19,6 +19,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number
 from sparkdl.data.io.in_memory import convert_vectors
 from sparkdl.data.io.periods import find_period_starts, get_period
 from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, count_declared_entries, get_attributes_by_type
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
@@ -155,7 +156,7 @@ def _guess_amounts(
 
 def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
     """Return the spec with the unit that most of the first labels have, if a regression target is text."""
-    if spec.label_unit or spec.target != "values" or spec.tags or spec.has_answers or not isinstance(spec.label, str):
+    if spec.label_unit or get_label_kind(spec).choose_role(spec) != "number" or not isinstance(spec.label, str):
         return spec
     if not any(is_text(get_logical_type(field.type)) for field in source.get_fields([spec.label])):
         return spec

@@ -61,7 +61,7 @@ def select_features(
         is_alone |= main is not None
     features: Kinds = {}
     for column in (column for column in columns if column.name not in skipped):
-        kind = choose_kind(column, given, is_alone)
+        kind = {"kind": "chat"} if given.task == GENERATION else choose_kind(column, given, is_alone)
         if kind is None and given.features and takes_any_type:
             kind = {"kind": "other"}
         if reason := explain_unusable(column, kind, given.unlabeled_task):

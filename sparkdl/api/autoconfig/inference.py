@@ -11,8 +11,8 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
 from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.files import find_file_content
-from sparkdl.api.autoconfig.labels import find_tagged_column, infer_task
+from sparkdl.api.autoconfig.label_detection import detect_task
+from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.autoconfig.look_alikes import review_integer_lists
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.autoconfig.sampling import (
@@ -26,13 +26,12 @@ from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig
-from sparkdl.config.choices import DEFAULT, names_pretrained_model
+from sparkdl.config.choices import DEFAULT
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec, require_built_in_task
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.data.spec import DataSpec
+from sparkdl.errors import DataError
 from sparkdl.tasks import Task
 
 if TYPE_CHECKING:
@@ -56,26 +55,13 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
     sample, names = _list_candidates(sample, data, given, door)
     columns = _review_lists(profile_columns(sample, names, rows, path), lambda: sample, spec, given)
     has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
-    if has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path))):
-        given = given._replace(task=SEGMENTATION, features=())  # of the listed columns, only the images are read
+    given = detect_task(sample, spec, names, given, has_images=has_images, path=path)
     if given.earlier_features is not None and not is_spark_frame(rows):
         # Every release has read these, while Spark's reader missed the columns that a first file lacks.
         scalars = [column.name for column in columns if is_number(column.type) or is_text(column.type)]
         given = given._replace(earlier_features=[*given.earlier_features, *scalars])
-    if names_pretrained_model(given.network):
-        from sparkdl.pretrained.loading import read_architecture
-
-        given = given._replace(modality=read_architecture(given.network or "").modality)
-    if given.modality == "chat":
-        if given.task not in (None, GENERATION):
-            raise ConfigError(f"A language model has the task {GENERATION!r}; got {given.task!r}. Omit the task.")
-        given = given._replace(task=GENERATION)
-    if (given.task == TAGGING or given.may_tag) and given.reads_contents and len(spec.label_columns) == 1:
-        tagged = find_tagged_column(sample, spec.label_name, names, given)
-        given = given._replace(task=TAGGING, tagged=tagged) if tagged else given
-    require_built_in_task(given.task)
     task = None
-    if given.task not in (SEGMENTATION, TAGGING) and given.unlabeled_task is None:
+    if given.label_kind is None and given.unlabeled_task is None:
         task = _infer_task(rows, sample, spec, given)
     config = _report(choose(columns, task, data, given, door))
     profiles = {column.name: column for column in columns if column.name in config.features}
@@ -142,10 +128,3 @@ def _infer_task(rows: Any, sample: pa.Table, spec: DataSpec, given: Selection) -
         return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
     count = None if given.trusts_guesses else partial(count_rows, rows)
     return infer_task(spec, dtype, iterate_distinct_labels(rows, spec.label_columns), given.task, count_rows=count)
-
-
-def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
-    """Return whether labels are image files or their paths. Paths that repeat are classes."""
-    values = decode_arrow_encodings(sample[spec.label_columns[0]].combine_chunks())
-    content = find_file_content(spec.label_columns[0], values, "" if is_number(values.type) else path)
-    return content == "images" or (content in ("image paths", "image ids") and 2 * len(values.unique()) > len(values))

@@ -10,13 +10,10 @@ from sparkdl.api.autoconfig.lists import ListProfile
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.data.io.arrow import is_list, is_text
-from sparkdl.data.spec import GENERATION
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.tasks import Task
 
 DEFAULT_ENCODER = "facebook/dinov2-small"
-DEFAULT_TAGGER = "sentence-transformers/all-MiniLM-L6-v2"
-DEFAULT_LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SHORT_LIST = 200  # items that a table reads of any list
 MAX_TABLE_LIST = 5000
 LONG_ROW_RATIO = 10  # to the usual length, beyond which a list must not set the cost of all rows
@@ -25,8 +22,6 @@ MIN_IMAGE_SIDE = 8
 
 def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict[str, Any] | None:
     """Return a feature's kind, as in [data.columns], or None if the column cannot be a feature."""
-    if given.task == GENERATION:
-        return {"kind": "chat"}
     if column.holds == "images":
         return {"kind": "image", "encoder": DEFAULT_ENCODER}
     if column.holds == "vector" and is_alone and (column.kind is None or given.declares_array):

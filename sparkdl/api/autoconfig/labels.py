@@ -7,33 +7,24 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
 
-from sparkdl.api.autoconfig.lists import profile_lists
-from sparkdl.api.autoconfig.look_alikes import are_attributes, are_class_names, have_word_order, warn_of_merged_labels
-from sparkdl.api.autoconfig.selection import Selection
+from sparkdl.api.autoconfig.look_alikes import are_class_names, warn_of_merged_labels
 from sparkdl.data import DataSpec
-from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.spec import TAGGING
-from sparkdl.data.step_labels import measure_lists
+from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.text_labels import (
     COMBINATIONS_PER_TAG,
     Evidence,
     look_like_tag_lists,
-    repeat_items,
     split_numbers_and_words,
     weigh_spaces,
 )
-from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 
 log = logging.getLogger(__name__)
 
 MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values is a regression target
-MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; the others are reported as invalid
 MAX_TEXT_LABELS = 10_000  # distinct strings that are inspected for numbers and lists of tags
 
 
@@ -82,47 +73,6 @@ def infer_task(
     if is_regression:
         return REGRESSION
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
-
-
-def find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
-    """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
-
-    Unless the task or the network calls for tagging, lists of numbers with one length are left to regression. Lists
-    that repeat no item, and attributes of the items, are left to multi-label tasks.
-    """
-    sample = sample.filter(sample[label].is_valid())
-    labels = decode_arrow_encodings(sample[label].combine_chunks())
-    if not (len(labels) and is_list(labels.type)) or not (
-        is_text(labels.type.value_type) or fits_int64(labels.type.value_type)
-    ):
-        return None
-    lengths = measure_lists(labels)
-    lists = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in names}
-    aligned = [n for n in names if is_list(lists[n].type) and np.mean(measure_lists(lists[n]) == lengths) > MOST_ROWS]
-    words = [name for name in aligned if is_text(lists[name].type.value_type)]
-    if not aligned:
-        return None
-    tagged = max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
-    if given.task == TAGGING or given.modality == "text":
-        return tagged
-    tags = [row or () for row in labels.to_pylist()]
-    are_names = is_text(labels.type.value_type)
-    varies = len(set(lengths)) > 1
-    if not (words or are_names or varies) or not repeat_items([row for row in tags if row]):
-        return None
-    # No other task takes integer lists that vary in length and repeat an item.
-    if given.trusts_guesses or (varies and not are_names) or given.network in SEQUENCE_NETWORKS:
-        return tagged
-    items = [[row or () for row in lists[name].to_pylist()] for name in aligned if _holds_items(name, lists[name])]
-    if are_names:
-        return None if any(are_attributes(each, tags) for each in items) else tagged
-    return tagged if any(map(have_word_order, items)) else None
-
-
-def _holds_items(name: str, lists: pa.Array) -> bool:
-    """Return whether lists hold names or ids, and not measurements."""
-    element = lists.type.value_type
-    return is_text(element) or (fits_int64(element) and not profile_lists(name, lists)[1].is_signal)
 
 
 def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:

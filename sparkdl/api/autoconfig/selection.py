@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import get_revision
-from sparkdl.data.spec import REPLACED_TASKS, SCALING, SEGMENTATION, TAGGING, DataSpec
+from sparkdl.data.label_kinds.base import LabelKind
+from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
+from sparkdl.data.spec import SCALING, DataSpec
 from sparkdl.defaults.columns import may_read_contents, may_trust_guesses
-from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.families import get_image_side
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, TASKS
 
@@ -87,12 +88,9 @@ class Selection(NamedTuple):
         )
 
     @property
-    def may_tag(self) -> bool:
-        """Whether a list of labels may select the task "tagging", although the user has not named that task."""
-        can_tag = self.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS) or bool(self.modality)
-        is_open = self.task in (None, "classification") and not self.reads_label_lists
-        # A program with its own task of that name is older than the built-in task.
-        return is_open and can_tag and TAGGING not in REPLACED_TASKS
+    def label_kind(self) -> LabelKind | None:
+        """The kind of label that the named task has of its own, if any."""
+        return KINDS_BY_TASK.get(self.task)
 
     @property
     def declares_array(self) -> bool:
@@ -102,8 +100,8 @@ class Selection(NamedTuple):
     @property
     def takes_images(self) -> bool:
         """Whether the task or the network reads nothing but images."""
-        is_for_images = self.modality == "image" or get_image_side(self.network) is not None
-        return self.task == SEGMENTATION or self.has_image_options or is_for_images
+        modalities = self.modality, self.label_kind and self.label_kind.modality
+        return "image" in modalities or self.has_image_options or get_image_side(self.network) is not None
 
     @property
     def unlabeled_task(self) -> Task | None:

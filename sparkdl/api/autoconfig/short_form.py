@@ -31,7 +31,7 @@ from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
-from sparkdl.data.spec import GENERATION, REPLACED_TASKS, TARGETS
+from sparkdl.data.spec import REPLACED_TASKS, TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
@@ -287,8 +287,10 @@ def _imply_options(data: Any, network: str | None, loss: Any, implied: Mapping[s
         options["task"] = NETWORK_TASKS[network].name
     elif network in PIXEL_NETWORKS and loss is None:
         options["task"] = "segmentation"
-    elif names_pretrained_model(network) and choose_model_task(DataSpec((FEATURES,)), str(network), {}).has_answers:
-        options["task"] = GENERATION
+    elif names_pretrained_model(network) and (
+        own := choose_model_task(DataSpec((FEATURES,)), str(network), {}).task_name
+    ):
+        options["task"] = own
     if is_rdd(data) and options.get("task") not in {*UNLABELED_TASKS} - REPLACED_TASKS:
         options["label"] = LABEL
     return options

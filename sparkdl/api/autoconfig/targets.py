@@ -1,12 +1,10 @@
-"""Reading the label column ahead of a fit, to find tags or masks and choose the loss."""
+"""Reading the label column ahead of a fit, to collect its tags and choose the loss."""
 
 from __future__ import annotations
 
-import inspect
 import logging
 import os
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -14,34 +12,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 
 from sparkdl.api.autoconfig.arrays import expect_image_files
-from sparkdl.api.autoconfig.kinds import DEFAULT_TAGGER
-from sparkdl.api.sources import _open_source, is_spark_frame
-from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
-from sparkdl.api.training.recipes.selection import name_network
-from sparkdl.config.choices import names_pretrained_model
+from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataSpec
-from sparkdl.data.io.arrow import get_logical_type, is_binary_type, is_list, is_text
+from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.spec import SEGMENTATION, TAGGING, require_built_in_task
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import choose_separator, collect_tags, repeat_items, split_tags, weigh_spaces
-from sparkdl.data.vision.values import is_file_struct_type
-from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import LABEL_PADDING
-from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
-from sparkdl.nn.losses.pixels import PerPosition
-from sparkdl.nn.torch_types import is_torch_module
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
+from sparkdl.errors import DataError
+from sparkdl.nn import Loss
 from sparkdl.tasks.registry import (
     applies_activation,
     check_loss_suits_labels,
     choose_loss,
     choose_task,
-    rules_out_classes,
-    takes_classes,
 )
 
 if TYPE_CHECKING:
@@ -56,87 +41,6 @@ SPARK_TAG_TYPES = {"string": pa.string(), "array<string>": pa.list_(pa.string())
     f"array<{size}int>": pa.list_(pa.int64()) for size in ("tiny", "small", "", "big")
 }
 BINARY_LABELS = {"0", "1", "0.0", "1.0", "true", "false"}
-
-
-def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple[DataSpec, Any]:
-    """Choose segmentation or tagging if the label has a class per position. Return the spec and a position's loss.
-
-    Raises:
-        ConfigError: If a PyTorch loss has no built-in equivalent, or the loss does not suit the masks.
-    """
-    if isinstance(loss, PerPosition):
-        task = SEGMENTATION if isinstance(loss, PerPixel) else TAGGING
-        require_built_in_task(task)
-        return resolve_mask_target(data, replace(spec, task=task), loss.loss, net)
-    is_foreign = is_foreign_loss(loss)
-    if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
-        return resolve_mask_target(data, spec, convert_pixel_loss(loss), net)
-    is_open = spec.task_name is None and not rules_out_classes(spec)
-    if is_open and len(spec.features) == len(spec.label_columns) == 1:
-        kind = _find_type(data, spec.label_name)
-        has_files = is_binary_type(kind) or is_file_struct_type(kind)
-        # A function receives nested lists as they are, and so does a module that computes its own loss.
-        takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
-        if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
-            spec = replace(spec, task=SEGMENTATION)
-        elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
-            spec = replace(spec, task=TAGGING)
-        require_built_in_task(spec.task_name)
-    if not spec.label_position:
-        return spec, loss
-    if is_foreign:
-        loss = convert_pixel_loss(loss)
-    loss = loss or SoftmaxCrossEntropy()
-    if loss.target != "classes":
-        raise ConfigError(
-            f"Masks and tags hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one "
-            "output per class, also for two classes. Or pass nested lists of numbers, without data.task."
-        )
-    if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
-        if ignored not in (None, LABEL_PADDING):
-            raise ConfigError(
-                f"Masks have one ignored value; got ignore_index={ignored} and data.unlabelled = {spec.unlabelled}. "
-                "Remove one of them."
-            )
-        loss = replace(loss, ignore_index=spec.unlabelled)
-    return spec, loss
-
-
-def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
-    """Return whether a list of labels belongs to the steps of a list, because no set of tags is meant or possible."""
-    name = name_network(net)
-    could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name)
-    if could_be_tags or is_torch_module(net) or pa.types.is_floating(label.value_type):
-        return False
-    depth, element = unnest(_find_type(data, spec.features[0]))
-    if name in SEQUENCE_NETWORKS or names_pretrained_model(name):
-        return depth > 0
-    is_vector = depth == 1 and pa.types.is_floating(element)
-    return name is None and depth > 0 and not is_vector
-
-
-def choose_position_network(data: Any, spec: DataSpec) -> str:
-    """Return the default network for masks, for the tags of words or for the classes of other steps."""
-    if spec.has_masks:
-        return PIXEL_NETWORKS[0]
-    return DEFAULT_TAGGER if is_text(unnest(_find_type(data, spec.features[0]))[1]) else SEQUENCE_NETWORKS[0]
-
-
-def _may_take_labels(net: Any) -> bool:
-    """Return whether the network is or may build a PyTorch module whose `forward` has several arguments."""
-    if is_torch_module(net):
-        return len(inspect.signature(net.forward).parameters) > 1
-    return not isinstance(net, Layer) and name_network(net) is None
-
-
-def _find_type(data: Any, name: str) -> pa.DataType:
-    """Return the type of a column, or the null type if it is missing or text files would have to be parsed."""
-    with suppress(DataError):  # reported when the rows are read
-        if data is not None and not (isinstance(data, str | os.PathLike) and find_format(data) in TEXT_FORMATS):
-            source = _open_source(data, None, DataSpec((name,)), info=None, labels=None, preprocess=None)
-            for field in source.get_fields([name]):
-                return get_logical_type(field.type)
-    return pa.null()
 
 
 def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:

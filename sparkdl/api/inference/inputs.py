@@ -14,11 +14,12 @@ from sparkdl.api.array_pairs import convert_features
 from sparkdl.api.frames import ArrowStream, convert_frame, is_instance, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
-from sparkdl.data import DataInfo
+from sparkdl.data import Categories, Chat, DataInfo
 from sparkdl.data.io.in_memory import is_vector
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import get_members, match_row
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 
@@ -58,7 +59,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
         return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     needs_names = isinstance(info.shape, Inputs) and not info.spec.entries
-    is_column = is_filled and (np.isscalar(x[0]) or info.spec.has_steps or info.spec.has_answers)
+    is_column = is_filled and (np.isscalar(x[0]) or _reads_lists(info, names[0]))
     if is_column and needs_names and len(names) == 1:
         return convert_prediction_input({names[0]: list(x)}, info)
     try:
@@ -67,6 +68,11 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
     except (TypeError, ValueError) as e:
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
+
+
+def _reads_lists(info: DataInfo, name: str) -> bool:
+    """Return whether a list is one value of the column, such as a sentence or a chat, and not a row of values."""
+    return isinstance(info.scoring_spec.columns.get(name), Categories | Chat | TaggedText)
 
 
 def _is_only_column(series: Any, names: Sequence[str]) -> bool:

@@ -200,7 +200,7 @@ def _enable_batch_splitting_for_large_outputs(spark: SparkSession, scorer: Score
     """
     batch_rows = int(read_setting(spark, "spark.sql.execution.arrow.maxRecordsPerBatch", "10000"))
     row_bytes = 8 * scorer.output_width * sum(field.dataType == VECTOR for field in scorer.schema)
-    if not row_bytes and scorer.data.spec.has_masks:
+    if not row_bytes and scorer.data.target_shape and scorer.data.classes:  # a class for each position
         row_bytes = 4 * math.prod(scorer.data.target_shape)
     if not row_bytes or 0 < batch_rows * row_bytes <= CHUNK_BYTES:
         return False

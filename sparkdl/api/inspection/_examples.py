@@ -21,10 +21,10 @@ from sparkdl.api.inspection.error_analysis import (
 from sparkdl.data import DataInfo, Image
 from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import load_image_value
-from sparkdl.tasks.analysis import choose_colors
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 
@@ -54,9 +54,9 @@ def describe_examples(scorer: Scorer, table: pa.Table, name: str) -> list[dict[s
     shown = sorted(range(len(labels)), key=lambda i: labels[:i].count(labels[i]))[:MAX_EXAMPLES]
     inputs = _describe_inputs(scorer, name, rows.rows.x[shown], get_decoded_column(batch, name).take(shown))
     examples = [{**each, "label": labels[i]} for each, i in zip(inputs, shown, strict=False)]
-    if info.spec.has_masks:
-        masks = choose_colors(len(info.classes))[info.encode_stored_labels(_shrink(rows.rows.y[shown]))]
-        examples = [{**each, "mask": _encode_data_url(mask)} for each, mask in zip(examples, masks, strict=False)]
+    pictures = get_task(info).draw_labels(rows.rows.y[shown], info)
+    for example, picture in zip(examples, pictures, strict=False):
+        example["mask"] = _encode_data_url(_shrink(picture[None])[0])
     return examples
 
 
@@ -71,13 +71,9 @@ def describe_answers(scorer: Scorer, table: pa.Table) -> list[dict[str, str]]:
 
 
 def _describe_label(info: DataInfo, row: pa.RecordBatch, y: Array) -> str:
-    if info.spec.has_masks:
-        return _format_value(", ".join(map(str, np.unique(y))))
-    if info.spec.tags:
-        return ", ".join(_format_value(info.spec.tags[k]) for k in np.flatnonzero(y))[:MAX_TEXT_CHARS]
-    return ", ".join(_format_value(get_decoded_column(row, name)[0].as_py()) for name in info.spec.label_columns)[
-        :MAX_TEXT_CHARS
-    ]
+    columns = {name: get_decoded_column(row, name)[0].as_py() for name in info.spec.label_columns}
+    values = get_label_kind(info.spec).format_label(info.spec, columns, y)
+    return ", ".join(map(_format_value, values))[:MAX_TEXT_CHARS]
 
 
 def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> list[dict[str, Any]]:

@@ -181,8 +181,6 @@ def _draw_feature_permutations(features: int, permutations: int) -> Array:
 
 def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | None:
     """Return the index of the prediction to explain, or None for each row's most probable label."""
-    if scorer.data.spec.has_steps:
-        raise ConfigError("Attribution explains one prediction per row, but a tagger has one per step. Call predict.")
     width = math.prod(scorer.prediction_shape)
     if target is None and (width == 1 or len(scorer.classes) == 2):
         return width - 1

@@ -94,9 +94,9 @@ def permutation_importance(
 
     Values are shuffled within batches of up to 1,024 rows, which are in hash order and therefore unrelated.
     """
-    if scorer.data.spec.has_answers:
-        raise ConfigError("importance compares features; a language model has one feature. Call evaluate or report.")
-    examples = scorer._task.make_examples(data, scorer.data.evaluation_spec)
+    task = scorer._task
+    task.require_importance()
+    examples = task.make_examples(data, scorer.data.evaluation_spec)
     return _measure_importance(scorer, examples, metric, repeats, rows, seed, workers)
 
 

@@ -9,6 +9,7 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,6 +26,7 @@ from sparkdl.config import ModelConfig
 from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_import, find_model_builder
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax
 from sparkdl.nn.imported import ImportRecord, get_import_record
@@ -162,10 +164,9 @@ def _adapt_to_graph(
         graph, settings = _complete_import(imported, data, spec, settings, features)
     if loss is None:
         _check_default_loss(graph)
-    if classes is None and spec.has_masks:
-        shape = graph.out_shape(graph.in_shape)
-        classes = list(range(max(2, shape[0 if takes_channels_first(graph, shape) else -1])))
-    elif classes is None and len(labels) == 1 and takes_classes(loss):
+    if classes is None:
+        classes = get_label_kind(spec).imply_classes(partial(_count_channels, graph))
+    if classes is None and len(labels) == 1 and takes_classes(loss):
         classes = _list_class_indices(labels[0], loss, graph)
     is_binary = predicts_probabilities(loss) and _count_outputs(graph) == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
@@ -225,6 +226,11 @@ def _check_default_loss(graph: OperatorGraph) -> None:
             f"The default loss needs one score per class, but the outputs have the shapes "
             f'{[y.shape for y in graph.outputs]} per row. Name a loss, such as "binary_cross_entropy" or "mse".'
         )
+
+
+def _count_channels(graph: OperatorGraph) -> int:
+    shape = graph.out_shape(graph.in_shape)
+    return shape[0 if takes_channels_first(graph, shape) else -1]
 
 
 def _count_outputs(graph: OperatorGraph) -> int:

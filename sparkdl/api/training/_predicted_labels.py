@@ -12,6 +12,7 @@ from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.sample import MAX_VALUES, MIN_ROWS, count_scorable_rows, read_weighted_rows
 from sparkdl.backends import Backend, Shards
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.tasks.multilabel import THRESHOLD
 
 MAIN_METRICS = ("mean_iou", "entity_f1", "f1_binary")  # of masks and of tags, whose loss falls long before they rise
@@ -28,7 +29,7 @@ def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shar
     gains = {
         name: value - verdict.baseline[name] for name, value in verdict.metrics.items() if name in verdict.baseline
     }
-    has_many = info.spec.has_masks or (len(info.spec.label_columns) == 1 and math.prod(info.target_shape) > 1)
+    has_many = len(info.spec.label_columns) == 1 and math.prod(info.target_shape) > 1
     main = next((name for name in MAIN_METRICS if has_many and name in gains), None)
     # A constant model scores like the baseline, unless the baseline was scored on a sample.
     noise = CHANCE_SCORE / math.sqrt(verdict.sample_rows) if verdict.sample_rows < verdict.rows else 0
@@ -37,7 +38,7 @@ def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shar
         has_lower_loss = -gains["loss"] > USEFUL_LOSS_SHARE * verdict.baseline["loss"]
         ranks_well = has_lower_loss or gains.get("auc", 0) > CHANCE_SCORE / math.sqrt(verdict.rows)
         verdict = replace(verdict, beats_baseline=ranks_well and not has_many, is_constant=True)
-        finding = f"predicts the same label for every sampled {info.spec.label_position or 'row'}"
+        finding = f"predicts the same label for every sampled {get_label_kind(info.spec).unit}"
     elif main is not None and gains[main] <= MIN_GAIN:
         verdict = replace(verdict, beats_baseline=False)
         finding = f"has a {main} of {verdict.metrics[main]:.4g} against the baseline's {verdict.baseline[main]:.4g}"

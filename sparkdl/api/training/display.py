@@ -19,6 +19,7 @@ from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell
 from sparkdl.dashboard.collector import Collector
 from sparkdl.data import DataInfo
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.defaults.resolved import MAX_VALUE_CHARS, format_rows
 from sparkdl.errors import SparkdlError
 from sparkdl.train import Callback, Progress, Training
@@ -157,7 +158,7 @@ def format_labels(info: DataInfo) -> str:
             break
         listed += f", {label!r:.{MAX_LABEL_CHARS}}"  # `repr` escapes control characters
         listed += f" ({counts[k]:,})" if counts else ""
-    unit = f"{info.spec.label_position or 'row'}s"
+    unit = f"{get_label_kind(info.spec).unit}s"
     return listed and f"{noun}{f' (training {unit})' if counts else ''}: {listed.removeprefix(', ')}"
 
 

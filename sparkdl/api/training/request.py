@@ -10,8 +10,8 @@ from typing import Any, cast
 import numpy as np
 
 from sparkdl._typing import Label
+from sparkdl.api.autoconfig.label_detection import resolve_label
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
-from sparkdl.api.autoconfig.targets import choose_position_network, resolve_mask_target
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.modules import import_network_and_loss
@@ -119,9 +119,9 @@ def resolve_arguments(
             get_network_options(settings.net), settings.loss, metrics, valid is not None
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
-    data_spec, position_loss = resolve_mask_target(data, data_spec, settings.loss, settings.net)
-    if data_spec.label_position:
-        net = choose_position_network(data, data_spec) if is_default else settings.net
+    data_spec, position_loss, default_net = resolve_label(data, data_spec, settings.loss, settings.net)
+    if default_net is not None:
+        net = default_net if is_default else settings.net
         settings = _identify_network(replace(settings, loss=position_loss, net=net), weights)
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:

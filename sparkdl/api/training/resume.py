@@ -32,8 +32,8 @@ from sparkdl.config.settings import (
     get_revision,
 )
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, Preprocess, TableEncoder
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import SCALING
-from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.defaults.resuming import build_record, find_stored_values
 from sparkdl.defaults.version_choice import inherit_preprocessing_defaults
@@ -218,11 +218,7 @@ class StartingPoint:
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
             return spec
-        spec = reuse_multilabel_classes(spec, self.known.spec)
-        if spec.label == self.known.spec.label and not spec.label_unit:
-            spec = replace(spec, label_unit=self.known.spec.label_unit)
-        if spec.label_position and spec.unlabelled is None:
-            spec = replace(spec, unlabelled=self.known.spec.unlabelled)
+        spec = get_label_kind(spec).inherit(spec, self.known.spec)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
             spec = replace(spec, standardize=False)
         defaults = {f.name: f.default for f in fields(DataSpec)}

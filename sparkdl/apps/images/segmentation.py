@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -12,13 +12,14 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.info import describe_view
 from sparkdl.data.spec import SEGMENTATION as NAME
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, PerPixel
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis, choose_colors
 from sparkdl.tasks.classification import choose_classes
 from sparkdl.tasks.decoders import Decoder, OutputColumns
+from sparkdl.tasks.lifecycle import StoredClasses
 from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train.metrics import MeanIoU
 
@@ -34,6 +35,10 @@ class Segmentation(PositionClasses):
 
     name = NAME
     primary_metric = MeanIoU()  # type: ignore[assignment]
+    listed_loss = "softmax_cross_entropy"
+
+    def suggest_network(self, reads_words: bool) -> tuple[str, str] | None:
+        return PIXEL_NETWORKS[0], "the label holds masks"
 
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.features) != 1 or spec.columns:
@@ -67,8 +72,17 @@ class Segmentation(PositionClasses):
         index = data.encode_stored_labels(y)
         return index, ((index >= 0) | (y == data.spec.unlabelled)).all(axis=(1, 2))
 
+    def draw_labels(self, stored: Array, data: DataInfo) -> Iterable[Array]:
+        return choose_colors(len(data.classes))[data.encode_stored_labels(stored)]
+
+    def describe_view(self, data: DataInfo) -> object:
+        return data.target_shape, data.spec.resize == "crop", data.spec.crop_fraction or 1
+
+    def describe_stored_classes(self, data: DataInfo) -> StoredClasses | None:
+        return StoredClasses(MeanIoU(), data.target_shape, np.array(data.classes))
+
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        if len({*map(describe_view, datasets)}) > 1:
+        if len({*map(self.describe_view, datasets)}) > 1:
             raise ConfigError(
                 "Segmentation models can be compared only if they predict the same pixels; got different data.shape, "
                 "data.resize or data.crop_fraction. Keep those settings, or use a new registry.name."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -13,20 +14,23 @@ from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.io.normalize import measure_lists
 from sparkdl.data.spec import TAGGING as NAME
-from sparkdl.data.step_labels import measure_lists
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import BAG_ENTRY
 from sparkdl.nn import Layer, Loss, Model, PerStep
+from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
+from sparkdl.nn.zoo.sequence import keep_steps
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.decoders import LABEL_TYPES, Decoder, OutputColumns
-from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.lifecycle import Network, StoredClasses
 from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train import Metric
 from sparkdl.train.metrics import Accuracy, EntityF1
 from sparkdl.train.metrics.entities import OUTSIDE, PREFIXED, find_entities
 
+DEFAULT_TAGGER = "sentence-transformers/all-MiniLM-L6-v2"
 MAX_PADDED_LENGTH = 1 << 17  # words or characters of the rows that are scored together, each as long as the longest
 SPAN = pa.struct(
     {"label": pa.string(), "start": pa.int32(), "end": pa.int32(), "text": pa.string(), "score": pa.float64()}
@@ -38,6 +42,14 @@ class Tagging(PositionClasses):
 
     name = NAME
     excluded_operations = ("ensembles", "distillation")
+
+    def suggest_network(self, reads_words: bool) -> tuple[str, str] | None:
+        if reads_words:
+            return DEFAULT_TAGGER, "the label holds a tag per word"
+        return SEQUENCE_NETWORKS[0], "the label holds a class per step"
+
+    def adapt_sequence_network(self, net: Layer) -> Layer:
+        return keep_steps(net)
 
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.features) != 1:
@@ -73,6 +85,14 @@ class Tagging(PositionClasses):
                 "model.get_encoder().encode(texts)."
             )
         return super().build_extractor(net, data)
+
+    def find_prediction_terms(self, loss: Loss) -> None:
+        raise ConfigError("Attribution explains one prediction per row, but a tagger has one per step. Call predict.")
+
+    def describe_stored_classes(self, data: DataInfo) -> StoredClasses | None:
+        metric, *_ = self.choose_metrics_for_data(data) or (Accuracy(),)
+        checksums = [zlib.crc32(tag.encode()) if isinstance(tag, str) else tag for tag in data.classes]
+        return StoredClasses(metric, (), np.array(checksums))
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)

@@ -26,6 +26,7 @@ from sparkdl.train.metrics import Perplexity
 
 log = logging.getLogger(__name__)
 
+DEFAULT_LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 USUAL_TOKENS = (32.0, 128.0)  # of an answer and of its whole row, if the training rows were not measured
 SHOWN_ANSWERS = 4
 MAX_SHOWN_CHARS = 2000
@@ -46,6 +47,9 @@ class Generation(Task):
         "Raise spark.executor.memoryOverhead, and spark.executor.pyspark.memory if it is set. Otherwise lower "
         "training.microbatch_size or the workers per host, or choose a smaller model."
     )
+
+    def suggest_network(self, reads_words: bool) -> tuple[str, str] | None:
+        return DEFAULT_LANGUAGE_MODEL, f"the task is {NAME}"
 
     def accepts_loss(self, loss: nn.Loss) -> bool:
         return isinstance(loss, nn.TokenMean)
@@ -73,6 +77,9 @@ class Generation(Task):
 
     def find_prediction_terms(self, loss: nn.Loss) -> None:
         raise ConfigError("explain needs numbers as predictions; a language model gives text. Call predict_labels.")
+
+    def require_importance(self) -> None:
+        raise ConfigError("importance compares features; a language model reads one prompt. Call evaluate or report.")
 
     def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
         return spec, (*spec.features, *spec.label_columns)

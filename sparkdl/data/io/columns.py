@@ -23,9 +23,9 @@ from sparkdl.data.io.normalize import (
     trim_and_mask_missing,
 )
 from sparkdl.data.io.padding import pad_lists
-from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.storage_fields import StorageField
 from sparkdl.limits import MAX_LABEL_BYTES
 
 TOO_LARGE = "too large for float32"

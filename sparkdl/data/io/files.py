@@ -408,7 +408,7 @@ def _open_examples(
     encoding = reader_options.ReaderOptions.parse(options).encoding
     table = pa.table({examples.feature: [f"{examples.root}/{path}" for path in examples.labels]})
     if examples.label:
-        prefix = f"{examples.root}/" if examples.has_masks else ""
+        prefix = f"{examples.root}/" if examples.labels_are_paths else ""
         labels = [label and prefix + label for label in examples.labels.values()]
         table = table.append_column(examples.label, pa.array(labels, pa.string()))
     if kind == contents.TEXTS and "path" not in table.column_names and columns is None and not examples.label:

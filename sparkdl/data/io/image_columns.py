@@ -17,10 +17,10 @@ from sparkdl._images import Size
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.normalize import null_mask
-from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import NOT_A_MASK, NOT_AN_IMAGE, ROUNDED, InvalidRowCollector
+from sparkdl.data.storage_fields import StorageField
 from sparkdl.data.vision import payloads
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.masks import decode_mask

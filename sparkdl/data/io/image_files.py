@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.layouts.named_files import NamedFiles, locate_files
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Image
@@ -27,7 +28,7 @@ def list_image_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str
 def list_file_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]:
     """Return the columns whose strings are the paths of images or masks."""
     spec = spec or (None if info is None else info.spec)
-    return [*spec.features, *spec.label_columns] if spec and spec.has_masks else list_image_columns(spec, None)
+    return (spec and get_label_kind(spec).list_file_columns(spec)) or list_image_columns(spec, None)
 
 
 def locate_column(

@@ -33,6 +33,7 @@ from sparkdl.data.io.values import (
     parse_values,
 )
 from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Role
@@ -113,8 +114,8 @@ def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str,
     roles |= {name: role for name, kind in kinds.items() if (role := kind.choose_role(sources.get(name)))}
     if isinstance(spec.label, str) and info is not None and info.labels is not None and info.labels.type is str:
         roles[spec.label] = "text"
-    elif isinstance(spec.label, str) and (spec.tags or spec.has_answers or spec.target == "values"):
-        roles[spec.label] = "text" if spec.tags or spec.has_answers else "number"
+    elif isinstance(spec.label, str) and (role := get_label_kind(spec).choose_role(spec)):
+        roles[spec.label] = role
     return roles | dict.fromkeys(spec.text, "text")
 
 

@@ -137,6 +137,11 @@ def _cast_or_null(texts: pa.Array, target: pa.DataType) -> pa.Array:
         return pa.concat_arrays([_cast_or_null(texts[:half], target), _cast_or_null(texts[half:], target)])
 
 
+def measure_lists(lists: pa.Array) -> Array:
+    """Return the length (N,) of each list, and 0 for null."""
+    return to_numpy_vector(pc.list_value_length(lists).fill_null(0), np.int64)
+
+
 def null_mask(values: pa.Array) -> Array:
     """Return a boolean mask (N,) of the null values."""
     if values.null_count == 0:

@@ -35,14 +35,14 @@ class Examples(NamedTuple):
         labels: The class or the mask's path for each file, or None.
         feature: Name of the column of the files.
         label: Name of the column of the labels, or None if there are none.
-        has_masks: Whether the labels are paths.
+        labels_are_paths: Whether the labels are the paths of masks, and not the names of classes.
     """
 
     root: str
     labels: dict[str, str | None]
     feature: str
     label: str | None
-    has_masks: bool
+    labels_are_paths: bool
 
 
 def list_examples(

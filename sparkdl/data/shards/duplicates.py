@@ -8,9 +8,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.data.label_kinds.base import to_fixed_binary
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
-from sparkdl.data.shards.pack import to_fixed_binary
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
 from sparkdl.data.vision.payloads import PayloadDecoder

@@ -15,11 +15,12 @@ import pyarrow.compute as pc
 
 from sparkdl._images import Size
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
-from sparkdl.data.io.image_columns import read_images, read_masks
-from sparkdl.data.io.normalize import null_mask, to_numpy_vector
-from sparkdl.data.schema import RowStorageSpec, StorageField
+from sparkdl.data.io.image_columns import read_images
+from sparkdl.data.io.normalize import null_mask
+from sparkdl.data.label_kinds.base import LabelBatch, to_fixed_binary
+from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import (
     combine_hashes,
     combine_key_and_content_hashes,
@@ -30,16 +31,15 @@ from sparkdl.data.shards.hashing import (
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
-from sparkdl.data.stats.invalid_rows import OUTSIDE_DOMAIN, POSITION, InvalidRowCollector
+from sparkdl.data.stats.invalid_rows import POSITION, InvalidRowCollector
 from sparkdl.data.stats.time_split import read_times
-from sparkdl.data.step_labels import read_step_labels
+from sparkdl.data.storage_fields import StorageField
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import select_identifying_bytes
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.long_values import VocabularyGuard
 from sparkdl.data.tabular.records import columns_to_structured_array
-from sparkdl.data.tags import encode_multi_hot_labels, list_separators
 from sparkdl.data.text.values import (
     VariableLengthKind,
     join_payloads,
@@ -47,10 +47,8 @@ from sparkdl.data.text.values import (
     serialize_columns,
     serialize_variable_length_columns,
 )
-from sparkdl.data.text_labels import find_rows_with, parse_numeric_labels
 from sparkdl.data.vision.payloads import MAX_ZOOM, SMALL_VALUES, PayloadDecoder
 from sparkdl.errors import DataError
-from sparkdl.inputs import LABEL_PADDING
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
 DIGEST = StorageField((), "binary", "uint8", (8,))  # of an image's payload, which is stored as its features
@@ -203,6 +201,7 @@ class _ShardFormatConverter:
         assert packing.label is not None
         self.spec, self.features, self.label = packing.spec, packing.features, packing.label
         self._packing = packing
+        self._label_kind = get_label_kind(packing.spec)
         self.stats = DatasetStats()
         self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
         self._partition, self._is_validation = partition_index, is_validation
@@ -249,7 +248,7 @@ class _ShardFormatConverter:
         is_later = self._find_later_rows(batch, problems)
         self.stats.add_invalid_rows(problems)
         kept = ~problems.bad
-        if spec.unlabelled is not None and not spec.label_position:
+        if spec.unlabelled is not None and self._label_kind.list_row_labels(spec):
             kept &= self._compute_labeled_row_mask(y, spec.unlabelled)
         self.usable = kept
         if not kept.any():
@@ -305,55 +304,20 @@ class _ShardFormatConverter:
             self._stored = {"v": cast(Array, join_payloads(stored, by_column)), "x": stored.view(raw)[:, None]}
         return records.view(raw)[:, None]
 
-    def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
-        name = self.label.name
-        missing = self.spec.missing
+    def _read_target_column(self, rows: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
         if (task := self.spec._target_maker) is not None:
-            batch = task.make_targets(batch, self.spec)
-        if self.label.kind == "mask":
-            masks = get_decoded_column(batch, name)
-            y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes, self.spec)
-            self._stored |= {"y": payloads, "y_hash": hashes}
-            return to_fixed_binary(y)
-        if self.label.kind == "steps":
-            return read_step_labels(batch, self.spec, problems)
-        if self.label.kind == "tags":
-            separators = list_separators(self.spec)
-            y = encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing, separators=separators)
-            return to_fixed_binary(y)
-        if self.label.kind == "list" and self.spec._label_length is not None:
-            padded = pad_lists(get_decoded_column(batch, name), self.spec._label_length, LABEL_PADDING)
-            batch = pa.record_batch({name: padded})
-        if self.label.kind in ("list", "vector", "scalars"):
-            y, self.label = read_columns_as_matrix(self.label, batch, problems)
-            self._check_domain(y, problems)
-            return to_fixed_binary(y)
-        if self.label.kind == "float" and is_text((values := get_decoded_column(batch, name)).type):
-            is_validation = bool(self._is_validation)
-            preferred = self._packing._corrections.get_label_format(is_validation)
-            standardize = partial(self.stats._label_stats.formats[is_validation].standardize, preferred=preferred)
-            numbers = parse_numeric_labels(name, values, missing, problems, standardize, unit=self.spec.label_unit)
-            batch = pa.record_batch({name: numbers})
-        if markers := self._packing._corrections.missing_labels:
-            values = get_decoded_column(batch, name)
-            for marker in markers:
-                problems.add(name, f"the missing value {marker!r}", find_rows_with(values, [marker]), marker)
-        labels = read_scalar_column(self.label, batch, problems)
-        if self.label.kind == "float":
-            self._check_domain(labels.to_numpy()[:, None], problems)
-        return labels
-
-    def _check_domain(self, y: Array, problems: InvalidRowCollector) -> None:
-        """Add the rows whose targets (N, T) the loss cannot take to `problems`."""
-        loss = self.spec._loss
-        if loss is None:
-            return
-        usable = np.flatnonzero(~problems.bad)
-        rows = usable[loss._find_invalid_targets(y[usable].astype(self.spec.dtype))]
-        if len(rows):
-            example = y[rows[0]].tolist() if y.shape[1] > 1 else y[rows[0], 0]
-            reason = f"{OUTSIDE_DOMAIN} ({type(loss).__name__} needs {loss._domain})"
-            problems.add(", ".join(self.label.columns), reason, rows, example)
+            rows = task.make_targets(rows, self.spec)
+        is_validation = bool(self._is_validation)
+        corrections = self._packing._corrections
+        preferred = corrections.get_label_format(is_validation)
+        standardize = partial(self.stats._label_stats.formats[is_validation].standardize, preferred=preferred)
+        batch = LabelBatch(
+            rows, self.spec, self.label, problems, self._image_sizes, corrections.missing_labels, standardize
+        )
+        y = self._label_kind.read(batch)
+        self.label = batch.storage
+        self._stored |= batch.stored
+        return y
 
     def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int) -> Array:
         """Return a mask (N,) of the labeled rows, meaning those whose label is not `unlabeled_value`."""
@@ -413,7 +377,7 @@ class _ShardFormatConverter:
         return pa.RecordBatch.from_arrays([a for _, a in columns], schema=pa.schema([f for f, _ in columns])), valid
 
     def _describe_payloads(self) -> PayloadDecoder:
-        mask = self.label.view if self.label.kind == "mask" else None
+        mask = self.label.view if "y" in self._stored else None
         if self.features.kind != "image" or "v" not in self._stored:
             return PayloadDecoder(mask=mask)
         assert self.features.shape is not None
@@ -424,17 +388,6 @@ class _ShardFormatConverter:
 def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     """Concatenate batches that have the same schema."""
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
-
-
-def pad_lists(lists: pa.Array, least: int, fill: float) -> pa.Array:
-    """Pad lists of numbers with `fill` to a common length of at least `least`. Null lists stay null."""
-    lengths = to_numpy_vector(pc.list_value_length(lists), np.int64)
-    length = int(lengths.max(initial=least))
-    elements = pa.concat_arrays([lists.flatten().cast(pa.float64(), safe=False), pa.array([fill], pa.float64())])
-    positions = np.full((len(lists), length), len(elements) - 1)
-    positions[np.arange(length) < lengths[:, None]] = np.arange(len(elements) - 1)
-    offsets = np.arange(len(lists) + 1, dtype=np.int32) * length
-    return pa.ListArray.from_arrays(offsets, elements.take(positions.ravel()), mask=pa.array(null_mask(lists)))
 
 
 def _read_sample_weights(name: str, dtype: str, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
@@ -451,12 +404,6 @@ def _compute_row_hashes(key: list[pa.Array], x_hash: Array, y: pa.Array | None, 
     if not key:
         return combine_hashes(content)
     return combine_key_and_content_hashes(combine_hashes(list(map(hash_column, key))), combine_hashes(content))
-
-
-def to_fixed_binary(x: Array) -> pa.Array:
-    """View the rows of x (N, width) as an Arrow fixed-size binary array, copying only if x is not contiguous."""
-    x = np.ascontiguousarray(x)
-    return pa.FixedSizeBinaryArray.from_buffers(pa.binary(x.shape[1] * x.itemsize), len(x), [None, pa.py_buffer(x)])
 
 
 def _attach_dtype_and_shape_metadata(

@@ -123,7 +123,7 @@ def read_folder(
         return examples
     pattern = path if storage is None else None
     rows = _join_labels(spark, source.option("recursiveFileLookup", True), pattern, examples, listing.contents)
-    metadata = {CONTENT_KEY: True} if examples.has_masks else {}
+    metadata = {CONTENT_KEY: True} if examples.labels_are_paths else {}
     labels = [F.col(VALUE).alias(examples.label, metadata=metadata)] if examples.label else []
     if is_declared and (examples.feature == "content" or not image_files.list_image_columns(None, info)):
         return rows.select("path", "modificationTime", "length", "content", *labels)
@@ -168,7 +168,7 @@ def _join_labels(
 
     labels = examples.labels
     rows = load(labels)
-    if kind == contents.IMAGES and not examples.has_masks:
+    if kind == contents.IMAGES and not examples.labels_are_paths:
         # A constant map by folder needs neither a job nor a join, whose size Spark could not estimate.
         by_folder = {path[: path.rfind("/") + 1]: label for path, label in labels.items()}
         classes = F.from_json(F.lit(json.dumps(by_folder)), "map<string, string>")
@@ -177,7 +177,7 @@ def _join_labels(
         return rows.withColumn(VALUE, classes[folder])
     table = pa.table({KEY: list(labels), VALUE: pa.array(labels.values(), pa.string())})
     rows = rows.join(F.broadcast(create_dataframe(spark, table)), KEY)
-    if not examples.has_masks:
+    if not examples.labels_are_paths:
         return rows
     masks = load(list(filter(None, labels.values()))).select(KEY, F.col("content").alias(VALUE))
     return rows.drop(KEY).withColumnRenamed(VALUE, KEY).join(masks, KEY, "left")

@@ -13,6 +13,8 @@ import pyarrow as pa
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.label_kinds.base import to_matrix
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.stats.invalid_rows import (
@@ -28,7 +30,6 @@ from sparkdl.data.stats.invalid_rows import (
 from sparkdl.data.stats.label_stats import LabelStats
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
-from sparkdl.data.step_labels import flatten_step_labels
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
@@ -138,23 +139,16 @@ class DatasetStats:
         if spec.key and spec.random_valid_fraction:
             positions = hash_for_validation_split(h) / 2.0**64
             self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
-        if spec.has_masks:
-            masks = _targets_to_matrix(y, np.int32)
-            is_labeled = masks != spec.unlabelled
-            self._update_label_counts(pa.array(masks[is_labeled]), np.repeat(counted, is_labeled.sum(axis=1)), sign)
-        elif spec.has_steps:
-            steps, owners, _, _ = flatten_step_labels(y.to_pylist())
-            if steps:
-                self._update_label_counts(pa.array(steps), counted[owners], sign)
-        elif spec.target == "classes":
-            labels = _restore_labels(packing, y)
-            self._update_label_counts(labels, counted, sign)
-            if w is not None:
+        if spec.target == "classes":
+            labels, owners = get_label_kind(spec).list_classes(spec, _restore_labels(packing, y))
+            if len(labels):
+                self._update_label_counts(labels, counted if owners is None else counted[owners], sign)
+            if owners is None and w is not None:
                 self._label_stats.add_weights(labels.filter(pa.array(counted)), w[counted], sign)
         elif spec.tags:
-            self._label_stats.add_tags(_targets_to_matrix(y, np.uint8)[counted], sign)
+            self._label_stats.add_tags(to_matrix(y, np.uint8)[counted], sign)
         elif spec.standardize_target and spec.target_mean is None:
-            values = _targets_to_matrix(y)
+            values = to_matrix(y)
             if values.shape[1] <= MAX_ENTRIES:
                 self.target = self.target or Moments(values.shape[1])
                 self.target.add(values[counted], shares, sign)
@@ -171,7 +165,7 @@ class DatasetStats:
         spec = packing.spec
         counted = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
         if spec.target != "classes" and spec.standardize_target and spec.target_mean is None:
-            values = _targets_to_matrix(rows.y)
+            values = to_matrix(rows.y)
             if values.shape[1] <= MAX_SAMPLED_TARGETS:
                 self._add_to_target_sample(rows.h[counted], values[counted])
         if columns := packing.features.table:
@@ -188,10 +182,10 @@ class DatasetStats:
     def _add_class_extents(self, packing: RowStorageSpec, rows: StatisticsInputBatch) -> None:
         """Count newly read rows by class or tag, whichever side of the validation split they end up on."""
         kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
-        if packing.spec.target == "classes" and not packing.spec.label_position:
+        if packing.spec.target == "classes" and get_label_kind(packing.spec).list_row_labels(packing.spec):
             self._label_stats.add_rows(_restore_labels(packing, rows.y).filter(pa.array(kept)), rows.h[kept])
         elif packing.spec.tags and packing.spec.random_valid_fraction:
-            row, tag = np.nonzero(_targets_to_matrix(rows.y, np.uint8)[kept])
+            row, tag = np.nonzero(to_matrix(rows.y, np.uint8)[kept])
             self._label_stats.add_rows(pa.array(tag), rows.h[kept][row])
 
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
@@ -302,14 +296,6 @@ def _restore_labels(packing: RowStorageSpec, y: pa.Array) -> pa.Array:
     return y.cast(pa.bool_()) if packing.label.kind == "bool" else y
 
 
-def _targets_to_matrix(y: pa.Array, dtype: type = np.float64) -> Array:
-    """Unpack regression targets or tags as a matrix (N, targets)."""
-    if not pa.types.is_fixed_size_binary(y.type):
-        return np.asarray(y.to_numpy())[:, None]
-    width = y.type.byte_width
-    return np.frombuffer(y.buffers()[1].slice(y.offset * width, len(y) * width), dtype).reshape(len(y), -1)
-
-
 def format_row_errors(stats: DatasetStats, packing: RowStorageSpec) -> str | None:
     """Build the error message for invalid rows that `handle_invalid` does not allow, or return None."""
     for column in dict.fromkeys(column for column, _ in stats.sizes):
@@ -357,9 +343,7 @@ def _is_invalid_value_allowed(column: str, reason: str, packing: RowStorageSpec)
 def _suggest_shape_mismatch_fix(packing: RowStorageSpec, column: str) -> str:
     """Return advice for a column whose samples differ in shape."""
     if column not in packing.features.columns:
-        return (
-            "Give each mask the size of its image." if packing.spec.has_masks else "Make the targets equal in length."
-        )
+        return get_label_kind(packing.spec).shape_advice
     if packing.features.kind != "image":
         return 'Make them equal in length, or set data.shape and drop the others with data.handle_invalid = "skip".'
     if packing.features.has_declared_shape:

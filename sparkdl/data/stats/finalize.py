@@ -14,6 +14,7 @@ import pyarrow as pa
 from sparkdl._typing import Array, Shape
 from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
@@ -228,30 +229,13 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
             f"column {spec.label!r} has more than {MAX_LABELS:,} distinct labels. For a regression "
             'use a loss such as "mse".'
         )
-    if spec.label_position:
-        return _fit_position_classes(stats.labels, labels, spec.label_name, f"{spec.label_position}s")
-    if labels is None:
+    kind = get_label_kind(spec)
+    if labels is None and kind.list_row_labels(spec):
         rows = stats.labels | {label: extent.rows for label, extent in stats._label_stats.extents.items()}
         check_class_labels(spec, rows)
         for typo in find_label_typos(rows):
             log.warning("column %r: %s", spec.label, typo)
-        return LabelMap.fit(stats.labels)
-    return labels.extend(stats.labels)
-
-
-def _fit_position_classes(counts: Mapping[Any, int], labels: LabelMap | None, name: str, unit: str) -> LabelMap:
-    """Return the classes of pixels or steps with these counts. `labels` are the declared or stored classes."""
-    if not counts:
-        raise DataError(f"column {name!r} must have labeled {unit}, but all have the ignored value. Check that value.")
-    if labels is None:
-        return LabelMap.fit(counts)
-    if not labels.grows and (unknown := sorted(counts.keys() - set(labels.classes))):
-        raise DataError(
-            f"column {name!r}: the value {unknown[0]} of {counts[unknown[0]]:,} {unit} is not one of the classes "
-            f"{labels.label_preview}. If the value marks unlabeled {unit}, set data.unlabelled = {unknown[0]}. "
-            "Otherwise list the values in `classes`, one for each output of the network."
-        )
-    return labels.extend(counts)
+    return kind.fit_classes(spec, stats.labels, labels)
 
 
 def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec) -> str:
@@ -293,8 +277,6 @@ def _check_labels_and_split(
     if can_reread and (markers := _check_missing_labels(stats, packing, known)):
         _reread(corrections, missing_labels=markers)
     check_grouped_split(spec, stats.split_extent)
-    if spec.label_position:
-        return
     is_stratified = (
         can_reread and spec.reading.stratifies_split and spec.random_valid_fraction and not corrections.moved
     )
@@ -313,7 +295,7 @@ def _reread(corrections: Corrections, message: str = "The rows must be read agai
 def _summarize_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None, valid_rows: int) -> LabelSummary:
     """Summarize the labels for the defaults, and warn of classes that a side of the split lacks."""
     found = stats._label_stats
-    if not spec.reading.summarizes_labels or spec.label_position:
+    if not spec.reading.summarizes_labels or not (found.extents or spec.tags):
         return LabelSummary()
     if labels is None or stats.labels is None:
         return LabelSummary(tag_rows=tuple(found.tag_rows[k] for k in range(len(spec.tags))))

@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.shards.hashing import mix64
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -50,7 +51,7 @@ def read_times(spec: DataSpec, values: pa.Array, problems: InvalidRowCollector) 
 def list_counted_columns(spec: DataSpec) -> list[str]:
     """List the time, and the label if rows without a label are skipped, as the latest rows often are."""
     skips_rows = spec.handle_invalid == "skip" or spec.unlabelled is not None
-    labels = spec.label_columns[:1] if skips_rows and not spec.label_position else ()
+    labels = get_label_kind(spec).list_row_labels(spec)[:1] if skips_rows else ()
     return [spec.valid_time or "", *labels]
 
 

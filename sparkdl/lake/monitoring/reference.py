@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import posixpath
-import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -25,7 +24,6 @@ from sparkdl.nn import unwrap_loss
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import MetricSet
-from sparkdl.train.metrics import Accuracy, MeanIoU
 
 MIN_CLASS_WEIGHT = 1e-9
 
@@ -117,13 +115,8 @@ def create_label_scorer(model: TrainedModel, config: Config) -> OutcomeScorer | 
         return None
     shape = model.model.out_shape
     labels = LabelReader.from_training_data(task, model.data)
-    if model.data.spec.has_masks:  # stored masks have no probabilities, which another metric may need
-        metrics = MetricSet(loss, (MeanIoU(),), shape)
-        return OutcomeScorer(metrics, labels, model.data.target_shape, mask_values=np.array(model.classes))
-    if model.data.spec.has_steps:  # nor have stored tags, whose strings arrive as checksums
-        metric, *_ = task.choose_metrics_for_data(model.data) or (Accuracy(),)
-        values = [zlib.crc32(tag.encode()) if isinstance(tag, str) else tag for tag in model.classes]
-        return OutcomeScorer(MetricSet(loss, (metric,), shape), labels, (), mask_values=np.array(values))
+    if (stored := task.describe_stored_classes(model.data)) is not None:
+        return OutcomeScorer(MetricSet(loss, (stored.metric,), shape), labels, stored.shape, mask_values=stored.values)
     weights = getattr(unwrap_loss(loss), "class_weights", None)
     return OutcomeScorer(
         MetricSet(loss, (choose_metric(model, config.evaluation),), shape),

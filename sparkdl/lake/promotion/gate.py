@@ -14,7 +14,6 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
-from sparkdl.data.info import describe_view
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
 from sparkdl.lake.formatting import format_number
@@ -25,6 +24,7 @@ from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_out
 from sparkdl.lake.promotion.histories import sum_holdout_scores
 from sparkdl.lake.promotion.new_classes import ClassRecall
 from sparkdl.lake.promotion.scores import GroupedMetricSums, MetricComparison, compute_metric_sums_for_models
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
@@ -224,7 +224,8 @@ def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
     """Return whether the production version reads only columns of the candidate, and predicts the same things."""
     new = challenger.data.spec
     old = champion.data.spec
-    has_same_view = not new.has_masks or describe_view(challenger.data) == describe_view(champion.data)
+    describe_view = get_task(challenger.data).describe_view
+    has_same_view = describe_view(challenger.data) == describe_view(champion.data)
     return has_same_view and new.tags == old.tags and {*old.required_columns} <= {*new.required_columns}
 
 

@@ -10,6 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.api import TrainedModel
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.tasks.groups import Frame
 from sparkdl.train import Metric
@@ -88,7 +89,7 @@ def list_new_classes(model: TrainedModel, earlier: TrainedModel, recalls: Sequen
     if not earlier.data.classes:  # a model of histories has no scorer either
         return []
     known = {*earlier.data.classes} - {each.label for each in recalls if not each.is_learned}
-    has_probabilities = model._scorer.predicts_probabilities or model.data.spec.label_position
+    has_probabilities = model._scorer.predicts_probabilities or len(model.model.out_shape) > 1  # per position
     is_measurable = has_probabilities and model.model.out_shape != (1,)
     return [label for label in model.data.classes if label not in known] if is_measurable else []
 
@@ -111,7 +112,7 @@ def _measure(model: TrainedModel, labels: Sequence[Label], table: Frame, kind: s
     (sums,), _ = compute_metric_sums_for_models([model], _Hits(), [table])
     classes = model.data.classes
     hits, rows = sums.buckets[0].sum(axis=0)[-2 * len(classes) :].reshape(2, -1)
-    source = f"{kind} {model.data.spec.label_position or 'row'}s"
+    source = f"{kind} {get_label_kind(model.data.spec).unit}s"
     recalls = {}
     for i in np.flatnonzero(rows):
         if classes[i] in labels:

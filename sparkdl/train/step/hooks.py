@@ -96,7 +96,8 @@ class _Distill(BatchHook):
         self._targets: Array | None = None  # (rows, ...), NaN until computed
 
     def transform(self, batch: Minibatch, rows: Array, epoch: int) -> Minibatch:
-        if self._task.training.augment or self._task.info.spec.has_masks or not len(rows):
+        are_large = len(self._task.info.target_shape) > 1  # such as the probabilities of every pixel
+        if self._task.training.augment or are_large or not len(rows):
             targets = self._teacher.compute_soft_targets(batch.x)
         else:
             targets = self._look_up_targets(batch.x, rows - self._rows.start)

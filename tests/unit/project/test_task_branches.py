@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from collections import Counter
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 import pytest
 
 import sparkdl
+from sparkdl.data.label_kinds.base import LabelKind
+from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, IMPLIED_BY_LOSS, REGRESSION, TASKS
 
@@ -70,3 +73,59 @@ def test_few_branches_on_a_task_remain_outside_its_package():
     found = Counter(find_branches())
     assert {name: found[name] for name in SETUP_BRANCHES} == SETUP_BRANCHES
     assert 0 < (found - SETUP_BRANCHES).total() <= 5, found - SETUP_BRANCHES
+
+
+def asks_for_label_kind(source):
+    """Return whether code tests for masks, tags per step or answers, by a property, a name, a class or a storage."""
+    kinds = KINDS_BY_TASK.values()
+    properties = {"has_masks", "has_steps", "has_answers", "label_position"}
+    names = {*(kind.task.upper() for kind in kinds), *(type(kind).__name__ for kind in kinds), "Positions"}
+    constants = {*(kind.task for kind in kinds), *(kind.unit for kind in kinds)} - {"row", "step"}
+
+    def names_kind(operand, other_operands):
+        storages = {"mask", "steps"} if any(getattr(each, "attr", "") == "kind" for each in other_operands) else set()
+        return any(
+            getattr(node, "id", getattr(node, "attr", "")) in names
+            or (isinstance(node, ast.Constant) and node.value in constants | storages)
+            for node in ast.walk(operand)
+        )
+
+    for node in ast.walk(ast.parse(source)):
+        operands = []
+        if isinstance(node, ast.Compare):
+            operands = [node.left, *node.comparators]
+        elif isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass"):
+            operands = node.args[1:]
+        elif isinstance(node, ast.match_case):
+            operands = [node.pattern]
+        if getattr(node, "attr", "") in properties or any(names_kind(each, operands) for each in operands):
+            return True
+    return False
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "x = 1 if spec.has_answers else 2",
+        "spec.label_position or 'row'",
+        "task == GENERATION",
+        "task in (None, spec.TAGGING)",
+        "'segmentation' != name",
+        "isinstance(kind, Masks | Steps)",
+        "field.kind == 'mask'",
+        "kind.unit == 'pixel'",
+        "match name:\n case 'tagging': pass",
+    ],
+)
+def test_every_form_of_a_branch_on_a_label_kind_counts(source):
+    assert asks_for_label_kind(source)
+    assert not asks_for_label_kind("spec = replace(spec, task=TAGGING)")
+
+
+def test_few_files_branch_on_a_label_kind():
+    assert not [name for name, value in vars(LabelKind).items() if isinstance(value, bool)], "a flag is a branch too"
+    package = Path(sparkdl.__file__).parent
+    files = {str(path.relative_to(package)): path for path in package.rglob("*.py")}
+    outside = [name for name in files if not name.startswith(("tasks/", "apps/", "data/label_kinds/"))]
+    found = sorted(name for name in outside if asks_for_label_kind(files[name].read_text()))
+    assert 0 < len(found) <= 12, found

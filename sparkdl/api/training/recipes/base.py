@@ -13,6 +13,7 @@ from sparkdl.api.training.hints import ColumnHints
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Preprocess
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
@@ -129,7 +130,7 @@ class Recipe(ABC):
         """
         loss = given.loss or choose_task(spec, None).default_loss
         task = choose_task(spec, loss)
-        unlabelled = getattr(loss, "ignore_index", spec.unlabelled if spec.label_position else None)
+        unlabelled = getattr(loss, "ignore_index", get_label_kind(spec).get_ignored_label(spec))
         spec = replace(spec, target=loss.target, dtype=given.training.dtype, unlabelled=unlabelled)
         spec = spec.restrict_labels(unwrap_loss(loss)).with_augmentations(given.training.augment)
         if spec.label is not None and not (task.needs_label or task.evaluates_label):

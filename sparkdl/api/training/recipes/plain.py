@@ -29,7 +29,7 @@ from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss, Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
-from sparkdl.nn.zoo.sequence import keep_steps, trim_padding
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import INTERRUPTED, Metric, Training
 
 
@@ -101,7 +101,7 @@ class PlainRecipe(Recipe):
             has_bare_weights = origin.is_warm_start and origin.data is None
             if info.spec.pad and not has_bare_weights:
                 config = replace(config, args={"padding": "leading", **config.args})
-            finish = keep_steps if info.spec.has_steps else trim_padding
+            finish = get_task(info).adapt_sequence_network
             return lambda shape, outputs: finish(config.build_network(shape, outputs))
         return self.net
 

@@ -8,8 +8,8 @@ from sparkdl import DataSpec
 from sparkdl.api.autoconfig import choice
 from sparkdl.api.autoconfig.features import SKIPPING_RULES
 from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.kinds import DEFAULT_TAGGER
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
+from sparkdl.apps.tagging.task import DEFAULT_TAGGER
 from sparkdl.config import DataConfig, from_dict
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError

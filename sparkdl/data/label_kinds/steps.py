@@ -8,22 +8,67 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl._typing import Array, Shape
+from sparkdl.data.io.arrow import (
+    get_logical_type,
+    is_list,
+    is_number,
+    is_text,
+)
 from sparkdl.data.io.columns import get_decoded_column
-from sparkdl.data.io.normalize import null_mask, to_numpy_vector
+from sparkdl.data.io.normalize import (
+    measure_lists,
+    null_mask,
+)
+from sparkdl.data.label_kinds.base import LabelBatch, LabelProfile
+from sparkdl.data.label_kinds.positions import Positions
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import TAGGING, DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.storage_fields import (
+    StorageField,
+    build_type_error,
+)
 from sparkdl.errors import DataError
 from sparkdl.inputs import LABEL_PADDING
 
 
-def measure_lists(lists: pa.Array) -> Array:
-    """Return the length (N,) of each list, and 0 for null."""
-    return to_numpy_vector(pc.list_value_length(lists).fill_null(0), np.int64)
+class Steps(Positions):
+    """Lists with one class for each item of the feature's list."""
+
+    task = TAGGING
+    unit = "step"
+
+    def matches(self, profile: LabelProfile) -> bool:
+        return profile.tagged is not None
+
+    def choose_storage(self, spec: DataSpec, schema: pa.Schema) -> StorageField:
+        names = spec.label_columns
+        kind = get_logical_type(schema.field(names[0]).type)
+        element = get_logical_type(kind.value_type) if is_list(kind) else pa.binary()
+        if not (is_text(element) or is_number(element) or pa.types.is_null(element)):
+            raise build_type_error(names[0], schema, "tagging needs a list of classes", "Split or cast the column.")
+        return StorageField(names, "steps", "str", (spec._label_length or 1,))
+
+    def read(self, batch: LabelBatch) -> pa.Array:
+        return read_step_labels(batch.rows, batch.spec, batch.problems)
+
+    def list_classes(self, spec: DataSpec, stored: pa.Array) -> tuple[pa.Array, Array | None]:
+        labels, rows, _, _ = _flatten(stored.to_pylist())
+        return pa.array(labels), rows
+
+    def encode(self, spec: DataSpec, stored: Array, classes: LabelMap, shape: Shape) -> Array:
+        """Unknown classes get the index K. If the features are padded at their start, so are the labels."""
+        width = shape[0]
+        labels, rows, steps, lengths = _flatten(stored)
+        if spec.pad:
+            steps = steps + width - lengths[rows]
+        y = np.full((len(stored), steps.max(initial=width - 1) + 1), -1)
+        if labels:
+            index = classes.encode(np.array(labels), unknown=len(classes.classes))
+            y[rows[steps >= 0], steps[steps >= 0]] = index[steps >= 0]
+        return y
 
 
 def read_step_labels(batch: pa.RecordBatch, spec: DataSpec, problems: InvalidRowCollector) -> pa.Array:
@@ -49,25 +94,10 @@ def read_step_labels(batch: pa.RecordBatch, spec: DataSpec, problems: InvalidRow
     return pa.array(texts, pa.string())
 
 
-def flatten_step_labels(stored: Iterable[str]) -> tuple[list[Any], Array, Array, Array]:
+def _flatten(stored: Iterable[str]) -> tuple[list[Any], Array, Array, Array]:
     """Return the M labels that are not ignored, their rows (M,) and steps (M,), and the length (N,) of each row."""
     lists: Sequence[list[Any]] = json.loads(f"[{','.join(stored)}]")
     lengths = np.array(list(map(len, lists)), np.intp)
     is_labeled = np.array([each is not None for row in lists for each in row], bool)
     rows, steps = np.nonzero(np.arange(lengths.max(initial=0)) < lengths[:, None])
     return [each for row in lists for each in row if each is not None], rows[is_labeled], steps[is_labeled], lengths
-
-
-def encode_step_labels(stored: Array, classes: LabelMap, width: int, *, pads_start: bool) -> Array:
-    """Convert stored rows to class indices (N, at least `width`). Ignored steps get -1, and unknown classes K.
-
-    With `pads_start`, each row ends in the last of `width` columns, as its features do.
-    """
-    labels, rows, steps, lengths = flatten_step_labels(stored)
-    if pads_start:
-        steps = steps + width - lengths[rows]
-    y = np.full((len(stored), steps.max(initial=width - 1) + 1), -1)
-    if labels:
-        index = classes.encode(np.array(labels), unknown=len(classes.classes))
-        y[rows[steps >= 0], steps[steps >= 0]] = index[steps >= 0]
-    return y

@@ -1,0 +1,208 @@
+"""Detection of the labels that have their own task: answers, masks, and a class per word or step.
+
+Every way to call `fit` asks `detect_task`. The task of any other label follows from its loss or its values.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl.api.autoconfig.files import find_file_content
+from sparkdl.api.autoconfig.lists import profile_lists
+from sparkdl.api.autoconfig.look_alikes import are_attributes, have_word_order
+from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
+from sparkdl.api.sources import _open_source
+from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
+from sparkdl.api.training.recipes.selection import name_network
+from sparkdl.config.choices import DEFAULT, names_pretrained_model
+from sparkdl.data import DataSpec
+from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_binary_type, is_list, is_number, is_text
+from sparkdl.data.io.files import find_format
+from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
+from sparkdl.data.io.options import TEXT_FORMATS
+from sparkdl.data.label_kinds.base import LabelProfile
+from sparkdl.data.label_kinds.selection import match_task
+from sparkdl.data.spec import GENERATION, REPLACED_TASKS, SEGMENTATION, TAGGING, require_built_in_task
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.text_labels import repeat_items
+from sparkdl.data.vision.values import is_file_struct_type
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.inputs import LABEL_PADDING
+from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
+from sparkdl.nn.losses.pixels import PerPosition
+from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
+from sparkdl.tasks.registry import TASKS, rules_out_classes, takes_classes
+
+MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; the others are reported as invalid
+
+
+def detect_task(
+    sample: pa.Table, spec: DataSpec, names: Sequence[str], given: Selection, *, has_images: bool, path: str = ""
+) -> Selection:
+    """Return the user's settings with the task that the label of a sample selects. `names` are possible features.
+
+    Raises:
+        ConfigError: If the user has named another task than the network has.
+    """
+    if names_pretrained_model(given.network):
+        from sparkdl.pretrained.loading import read_architecture
+
+        given = given._replace(modality=read_architecture(given.network or "").modality)
+    if given.modality == "chat" and given.task not in (None, GENERATION):
+        raise ConfigError(f"A language model has the task {GENERATION!r}; got {given.task!r}. Omit the task.")
+    has_masks = has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path)))
+    tagged = _find_tagged_column(sample, spec.label_name, names, given) if _may_tag(spec, given) else None
+    task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
+    require_built_in_task(task)
+    if has_masks:  # of the listed columns, only the images are read
+        return given._replace(task=task, features=())
+    return given._replace(task=task, tagged=tagged if task == TAGGING else None)
+
+
+def _may_tag(spec: DataSpec, given: Selection) -> bool:
+    """Return whether the user's settings allow the label to hold a class per word or step."""
+    can_tag = given.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS) or bool(given.modality)
+    # A program with its own task of that name is older than the built-in task.
+    is_open = given.task in (None, "classification") and not given.reads_label_lists and TAGGING not in REPLACED_TASKS
+    return (given.task == TAGGING or (is_open and can_tag)) and given.reads_contents and len(spec.label_columns) == 1
+
+
+def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
+    """Return whether labels are image files or their paths. Paths that repeat are classes."""
+    values = decode_arrow_encodings(sample[spec.label_columns[0]].combine_chunks())
+    content = find_file_content(spec.label_columns[0], values, "" if is_number(values.type) else path)
+    return content == "images" or (content in ("image paths", "image ids") and 2 * len(values.unique()) > len(values))
+
+
+def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
+    """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
+
+    Unless the task or the network calls for tagging, lists of numbers with one length are left to regression. Lists
+    that repeat no item, and attributes of the items, are left to multi-label tasks.
+    """
+    sample = sample.filter(sample[label].is_valid())
+    labels = decode_arrow_encodings(sample[label].combine_chunks())
+    if not (len(labels) and is_list(labels.type)) or not (
+        is_text(labels.type.value_type) or fits_int64(labels.type.value_type)
+    ):
+        return None
+    lengths = measure_lists(labels)
+    lists = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in names}
+    aligned = [n for n in names if is_list(lists[n].type) and np.mean(measure_lists(lists[n]) == lengths) > MOST_ROWS]
+    words = [name for name in aligned if is_text(lists[name].type.value_type)]
+    if not aligned:
+        return None
+    tagged = max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
+    if given.task == TAGGING or given.modality == "text":
+        return tagged
+    tags = [row or () for row in labels.to_pylist()]
+    are_names = is_text(labels.type.value_type)
+    varies = len(set(lengths)) > 1
+    if not (words or are_names or varies) or not repeat_items([row for row in tags if row]):
+        return None
+    # No other task takes integer lists that vary in length and repeat an item.
+    if given.trusts_guesses or (varies and not are_names) or given.network in SEQUENCE_NETWORKS:
+        return tagged
+    items = [[row or () for row in lists[name].to_pylist()] for name in aligned if _holds_items(name, lists[name])]
+    if are_names:
+        return None if any(are_attributes(each, tags) for each in items) else tagged
+    return tagged if any(map(have_word_order, items)) else None
+
+
+def _holds_items(name: str, lists: pa.Array) -> bool:
+    """Return whether lists hold names or ids, and not measurements."""
+    element = lists.type.value_type
+    return is_text(element) or (fits_int64(element) and not profile_lists(name, lists)[1].is_signal)
+
+
+class LabelChoice(NamedTuple):
+    """A spec with the task of its label, the loss of one position, and the default network of that task, if any."""
+
+    spec: DataSpec
+    loss: Any
+    network: str | None = None
+
+
+def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice:
+    """Choose segmentation or tagging if the label has a class per position.
+
+    Raises:
+        ConfigError: If a PyTorch loss has no built-in equivalent, or the loss does not suit the masks.
+    """
+    if isinstance(loss, PerPosition):
+        task = SEGMENTATION if isinstance(loss, PerPixel) else TAGGING
+        require_built_in_task(task)
+        return resolve_label(data, replace(spec, task=task), loss.loss, net)
+    is_foreign = is_foreign_loss(loss)
+    if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
+        return resolve_label(data, spec, convert_pixel_loss(loss), net)
+    is_open = spec.task_name is None and not rules_out_classes(spec)
+    if is_open and len(spec.features) == len(spec.label_columns) == 1:
+        kind = _find_type(data, spec.label_name)
+        has_files = is_binary_type(kind) or is_file_struct_type(kind)
+        # A function receives nested lists as they are, and so does a module that computes its own loss.
+        takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
+        if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
+            spec = replace(spec, task=SEGMENTATION)
+        elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
+            spec = replace(spec, task=TAGGING)
+        require_built_in_task(spec.task_name)
+    if not spec.label_position:
+        return LabelChoice(spec, loss)
+    if is_foreign:
+        loss = convert_pixel_loss(loss)
+    loss = loss or SoftmaxCrossEntropy()
+    if loss.target != "classes":
+        raise ConfigError(
+            f"Masks and tags hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one "
+            "output per class, also for two classes. Or pass nested lists of numbers, without data.task."
+        )
+    if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
+        if ignored not in (None, LABEL_PADDING):
+            raise ConfigError(
+                f"Masks have one ignored value; got ignore_index={ignored} and data.unlabelled = {spec.unlabelled}. "
+                "Remove one of them."
+            )
+        loss = replace(loss, ignore_index=spec.unlabelled)
+    reads_words = is_text(unnest(_find_type(data, spec.features[0]))[1])
+    network, _ = TASKS[str(spec.task_name)].suggest_network(reads_words) or (None, "")
+    return LabelChoice(spec, loss, network)
+
+
+def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
+    """Return whether a list of labels belongs to the steps of a list, because no set of tags is meant or possible."""
+    name = name_network(net)
+    could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name)
+    if could_be_tags or is_torch_module(net) or pa.types.is_floating(label.value_type):
+        return False
+    depth, element = unnest(_find_type(data, spec.features[0]))
+    if name in SEQUENCE_NETWORKS or names_pretrained_model(name):
+        return depth > 0
+    is_vector = depth == 1 and pa.types.is_floating(element)
+    return name is None and depth > 0 and not is_vector
+
+
+def _may_take_labels(net: Any) -> bool:
+    """Return whether the network is or may build a PyTorch module whose `forward` has several arguments."""
+    if is_torch_module(net):
+        return len(inspect.signature(net.forward).parameters) > 1
+    return not isinstance(net, Layer) and name_network(net) is None
+
+
+def _find_type(data: Any, name: str) -> pa.DataType:
+    """Return the type of a column, or the null type if it is missing or text files would have to be parsed."""
+    with suppress(DataError):  # reported when the rows are read
+        if data is not None and not (isinstance(data, str | os.PathLike) and find_format(data) in TEXT_FORMATS):
+            source = _open_source(data, None, DataSpec((name,)), info=None, labels=None, preprocess=None)
+            for field in source.get_fields([name]):
+                return get_logical_type(field.type)
+    return pa.null()

@@ -1,0 +1,1 @@
+"""What a label column holds: classes, numbers, sets of tags, a class per position, or answers."""

@@ -1,0 +1,52 @@
+"""Labels with one class per row."""
+
+from __future__ import annotations
+
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import (
+    is_integral_type,
+    is_list,
+    is_ml_vector_type,
+    is_number,
+    is_text,
+)
+from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.label_kinds.base import LabelBatch, LabelKind
+from sparkdl.data.label_kinds.numbers import get_label_type, read_scalars
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.storage_fields import (
+    StorageField,
+    build_type_error,
+)
+from sparkdl.data.text_labels import find_rows_with
+
+
+class Classes(LabelKind):
+    """A number, a boolean or a string that names the row's class."""
+
+    def choose_storage(self, spec: DataSpec, schema: pa.Schema) -> StorageField:
+        name = spec.label_name
+        kind = get_label_type(spec, schema)
+        if is_text(kind):
+            return StorageField((name,), "string", "str")
+        if not is_number(kind):
+            remedy = "Cast it to a string or a number."
+            if is_list(kind) or is_ml_vector_type(kind):
+                remedy = "If it is one-hot, pass the class index instead, such as the input of OneHotEncoder."
+            if is_list(kind):
+                remedy += ' For array targets, use a regression loss, such as "mse".'
+                remedy += ' For one class per step, set the task "tagging".'
+            raise build_type_error(name, schema, "a class label must be a number, a boolean or a string", remedy)
+        if pa.types.is_boolean(kind):
+            return StorageField((name,), "bool", "int64")
+        if is_integral_type(kind):
+            return StorageField((name,), "int", "int64")
+        return StorageField((name,), "float", "float64")
+
+    def read(self, batch: LabelBatch) -> pa.Array:
+        name = batch.storage.name
+        for marker in batch.missing_labels:
+            rows = find_rows_with(get_decoded_column(batch.rows, name), [marker])
+            batch.problems.add(name, f"the missing value {marker!r}", rows, marker)
+        return read_scalars(batch, batch.rows)

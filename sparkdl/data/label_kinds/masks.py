@@ -1,0 +1,77 @@
+"""Labels with one class per pixel."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array, Shape
+from sparkdl.data.io.arrow import (
+    get_logical_type,
+    is_list,
+    is_number,
+)
+from sparkdl.data.io.columns import get_decoded_column
+from sparkdl.data.io.image_columns import read_masks
+from sparkdl.data.label_kinds.base import LabelBatch, LabelProfile, to_fixed_binary, to_matrix
+from sparkdl.data.label_kinds.positions import Positions
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.spec import SEGMENTATION, DataSpec
+from sparkdl.data.storage_fields import (
+    StorageField,
+    build_type_error,
+)
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.vision.payloads import MASK_DTYPE
+from sparkdl.data.vision.values import holds_image_files
+
+
+class Masks(Positions):
+    """Image files, their paths, or nested lists of classes."""
+
+    task = SEGMENTATION
+    unit = "pixel"
+    modality = "image"
+    shape_advice = "Give each mask the size of its image."
+
+    def matches(self, profile: LabelProfile) -> bool:
+        return profile.holds_images
+
+    def list_file_columns(self, spec: DataSpec) -> list[str]:
+        return [*spec.features, *spec.label_columns]
+
+    def choose_storage(self, spec: DataSpec, schema: pa.Schema) -> StorageField:
+        kind = get_logical_type(schema.field(spec.label_columns[0]).type)
+        if not (holds_image_files(kind) or (is_list(kind) and is_number(unnest(kind)[1]))):
+            rule = "segmentation needs masks: PNG files as bytes or paths, or nested lists of classes"
+            raise build_type_error(
+                spec.label_name, schema, rule, 'For one class per image, use a network such as "cnn".'
+            )
+        size = spec.shape[:2] if spec.shape and spec.resize != "none" else None
+        fraction = spec.crop_fraction or 1.0
+        return StorageField(spec.label_columns, "mask", MASK_DTYPE, size, resize=spec.resize, crop_fraction=fraction)
+
+    def read(self, batch: LabelBatch) -> pa.Array:
+        masks = get_decoded_column(batch.rows, batch.storage.name)
+        y, batch.storage, payloads, _, hashes = read_masks(
+            batch.storage, masks, batch.problems, batch.image_sizes, batch.spec
+        )
+        batch.stored |= {"y": payloads, "y_hash": hashes}
+        return to_fixed_binary(y)
+
+    def list_classes(self, spec: DataSpec, stored: pa.Array) -> tuple[pa.Array, Array | None]:
+        masks = to_matrix(stored, np.int32)
+        is_labeled = masks != spec.unlabelled
+        return pa.array(masks[is_labeled]), np.repeat(np.arange(len(masks), dtype=np.int32), is_labeled.sum(axis=1))
+
+    def imply_classes(self, count_outputs: Callable[[], int]) -> list[int] | None:
+        return list(range(max(2, count_outputs())))
+
+    def encode(self, spec: DataSpec, stored: Array, classes: LabelMap, shape: Shape) -> Array:
+        return np.where(stored == spec.unlabelled, -1, classes.encode(stored, unknown=-1))
+
+    def format_label(self, spec: DataSpec, row: Mapping[str, Any], stored: Array) -> list[Any]:
+        return [", ".join(map(str, np.unique(stored)))]

@@ -1,0 +1,34 @@
+"""The label kinds, and the choice among them."""
+
+from __future__ import annotations
+
+from sparkdl.data.label_kinds.answers import Answers
+from sparkdl.data.label_kinds.base import LabelKind, LabelProfile
+from sparkdl.data.label_kinds.classes import Classes
+from sparkdl.data.label_kinds.masks import Masks
+from sparkdl.data.label_kinds.numbers import Numbers
+from sparkdl.data.label_kinds.steps import Steps
+from sparkdl.data.label_kinds.tag_sets import TagSets
+from sparkdl.data.spec import DataSpec
+
+CLASSES = Classes()
+NUMBERS = Numbers()
+TAG_SETS = TagSets()
+# The kinds that have their own task, in the order in which they are asked to match a profile.
+KINDS_BY_TASK: dict[str | None, LabelKind] = {kind.task: kind for kind in (Answers(), Masks(), Steps())}
+
+
+def get_label_kind(spec: DataSpec) -> LabelKind:
+    """Return the kind of the spec's label."""
+    if not spec.replaces_task and (kind := KINDS_BY_TASK.get(spec.task_name)):
+        return kind
+    if spec._target_maker is not None:
+        return NUMBERS
+    if spec.tags:
+        return TAG_SETS
+    return NUMBERS if spec.target == "values" or len(spec.label_columns) > 1 else CLASSES
+
+
+def match_task(profile: LabelProfile) -> str | None:
+    """Return the task of the first kind that matches a profile, if any."""
+    return next((kind.task for kind in KINDS_BY_TASK.values() if kind.matches(profile)), None)
