@@ -298,12 +298,11 @@ class _SparkSource:
         self._sample |= sample_strings(self.rows, [name for name in names if name not in self._sample])
         return {name: self._sample[name] for name in names}
 
-    @property
-    def file_formats(self) -> Mapping[str, str]:
-        """The value format of each column, if the rows come from text files."""
-        from sparkdl.data.spark.files import get_saved_reader_settings
+    def read_schema(self, name: str) -> pa.Schema:
+        """Return the schema, with its metadata, of the Parquet file that a column comes from."""
+        from sparkdl.data.spark.parquet_types import read_footer_schema
 
-        return _get_value_formats(get_saved_reader_settings(self.rows))
+        return read_footer_schema(self.rows, name)
 
     def examine_strings(
         self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str] | None = None
@@ -431,9 +430,8 @@ class _LocalSource:
             for name in names
         }
 
-    @property
-    def file_formats(self) -> Mapping[str, str]:
-        return _get_value_formats(getattr(self.rows, "choices", None))
+    def read_schema(self, name: str) -> pa.Schema:
+        return self.rows.schema
 
     def examine_strings(
         self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str] | None = None
@@ -475,7 +473,14 @@ def _measure_lists(batch: pa.RecordBatch, name: str) -> pa.Array:
     return pc.list_value_length(values) if is_list(values.type) else pa.nulls(len(values), pa.int64())
 
 
-def _get_value_formats(files: SavedReaderSettings | None) -> Mapping[str, str]:
+def get_file_formats(rows: Any) -> Mapping[str, str]:
+    """Return the value format of each column in the order of the file, if the rows come from text files."""
+    if is_spark_frame(rows):
+        from sparkdl.data.spark.files import get_saved_reader_settings
+
+        files = get_saved_reader_settings(rows)
+    else:
+        files = getattr(rows, "choices", None)
     return {} if files is None else files.detected.get("columns", {})
 
 

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING
 from sparkdl.api.autoconfig import inference
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
+from sparkdl.api.autoconfig.label_detection import name_tag_column
 from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import FileDataset, open_file_dataset
+from sparkdl.data.io.sentences import request_tags
 from sparkdl.data.spec import SEGMENTATION, TAGGING
 
 if TYPE_CHECKING:
@@ -58,22 +60,27 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
     Raises:
         DataError: If a named column is missing, or no column can be used as a feature.
     """
-    return inference.infer_config(open_training_data(spark, data), data, select_columns(args, data), COMMAND_LINE)[0]
+    given = select_columns(args, data)
+    return inference.infer_config(open_training_data(spark, data, given), data, given, COMMAND_LINE)[0]
 
 
 def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
     """Return what the options and the [data] section have chosen."""
     has_split = bool(data.valid or data.spec.valid_column)
-    return Selection(args.features, args.exclude, args.task, has_split=has_split).keep_to_version(data.spec)
+    given = Selection(args.features, args.exclude, args.task, has_split=has_split)
+    return given._replace(has_row_labels=args.task == "classification").keep_to_version(data.spec)
 
 
-def open_training_data(spark: SparkSession | None, data: DataConfig) -> DataFrame | FileDataset:
+def open_training_data(
+    spark: SparkSession | None, data: DataConfig, given: Selection | None = None
+) -> DataFrame | FileDataset:
     """Open `data.train` with all its columns."""
     path = data.train or ""
     labels = data.spec.label_columns
+    tags = given and request_tags(given.features, name_tag_column(data.spec, given))
     if spark is None:
-        return open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels)
+        return open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels, _tags=tags)
     from sparkdl.data.spark.files import read_files
     from sparkdl.data.spark.hadoop_fs import to_spark_url
 
-    return read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels)
+    return read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels, _tags=tags)

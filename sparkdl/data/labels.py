@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,6 +18,8 @@ from sparkdl._text import find_closest_choice
 from sparkdl._typing import Array, Label
 from sparkdl.data.io.normalize import normalize_string_array
 from sparkdl.errors import DataError
+
+log = logging.getLogger(__name__)
 
 MIN_SIMILARITY = 0.7  # difflib ratio above which a label may be a typo of another
 TYPE_NAMES = {bool: "boolean", int: "integer", float: "float", str: "string"}
@@ -165,7 +168,25 @@ class LabelMap:
         if not self.grows or any(self.type(label) != label for label in new):
             self.encode(distinct, rows=np.array([labels[label] for label in distinct.tolist()]))  # raises if unknown
             return self
+        self._check_new_spellings(new, has_known_labels=len(new) < len(distinct))
         return LabelMap((*self.classes, *(self.type(label) for label in new)))
+
+    def _check_new_spellings(self, new: list[Any], has_known_labels: bool) -> None:
+        """Raise DataError if the labels are the classes in another spelling, and warn if only some of them are."""
+        known = {str(label).strip().casefold(): label for label in self.classes}
+        if not has_known_labels and not any(map(str.isdigit, known)):
+            known |= {str(index): label for index, label in enumerate(self.classes)}
+        twins = {label: known[key] for label in new if (key := str(label).strip().casefold()) in known}
+        if not twins:
+            return
+        renaming = ", ".join(f"{label!r} to {twin!r}" for label, twin in list(twins.items())[:MAX_NAMED])
+        if has_known_labels:
+            log.warning("new classes resemble those of the model. If they are the same, rename %s", renaming)
+            return
+        raise DataError(
+            f"The labels must be spelled as the model's classes, {self.label_preview}; got other spellings, which "
+            f"would become new classes. Rename them, such as {renaming}, or train a new head without weights."
+        )
 
     def decode(self, index: Array) -> Array:
         """Convert class indices to the original labels.

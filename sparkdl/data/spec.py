@@ -113,6 +113,8 @@ class DataSpec:
         label_unit: The unit or currency of a regression target that is text, such as "$". `fit` detects it.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags.
+        tag_names: For tagging, the names of numbered tags, such as ["O", "B-PER", "I-PER"]. By default, `fit` reads the
+            names of entity tags from the metadata of Hugging Face's Parquet files.
         spaced_tags: Whether spaces separate the tags in a string without "|", ";" or ",". By default, `fit` detects it.
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "tagging",
             "text_pairs", "generation", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It
@@ -198,6 +200,7 @@ class DataSpec:
     label: str | tuple[str, ...] | None = None
     label_unit: str = field(default="", kw_only=True)
     tags: tuple[int | str, ...] = field(default=(), kw_only=True)
+    tag_names: tuple[str, ...] = field(default=(), kw_only=True)
     spaced_tags: bool | None = field(default=None, kw_only=True)
     columns: Mapping[str, Kind] = field(default_factory=dict, hash=False, kw_only=True)
     numbers: Number | None = field(default=None, kw_only=True)
@@ -289,6 +292,8 @@ class DataSpec:
             columns = getattr(self, name)
             if not _is_string_tuple(columns) or len(set(columns)) != len(columns):
                 raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
+        if not _is_string_tuple(self.tag_names) or len(set(self.tag_names)) < len(self.tag_names):
+            raise ConfigError(f"data.tag_names must be a list of distinct strings; got {reprlib.repr(self.tag_names)}.")
         if not _is_string_tuple(self.missing):
             raise ConfigError(f"data.missing must be a list of strings; got {self.missing!r}.")
         self._reconcile_task_and_target()
@@ -470,7 +475,8 @@ class DataSpec:
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
         scaling = ("mean", "std", "target_mean", "target_std", "target_center", "target_width")
-        for name in ("features", "key", "text", "ambiguous", "lenient", "missing", "shape", "pixel_range", *scaling):
+        names = ("features", "key", "text", "ambiguous", "lenient", "missing", "tag_names")
+        for name in (*names, "shape", "pixel_range", *scaling):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, _to_tuple(value))
         columns: object = self.columns or {}
@@ -661,6 +667,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         "palette",
         "lenient",
         "label_unit",
+        "tag_names",
         "valid_time",
     )
     unset = [name for name in optional if not table[name]]

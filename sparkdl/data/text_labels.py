@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import ast
-import json
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from enum import IntEnum
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl.data.conventions.written import QUOTED_LIST, list_quoted
 from sparkdl.data.io import quantities
 from sparkdl.data.io.normalize import normalize_string, null_mask, parse_floats, trim_and_mask_missing
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
@@ -26,9 +24,8 @@ NUMBERS_PER_WORD = 4  # a column with at least this many distinct numbers for ea
 LETTERED_CODE = r"^\d+(\pL|st|nd|rd|th)?$"  # such as the seat 13A, or 21st
 MAX_AMOUNT_CLASSES = 20  # up to this many labels such as "$9.99" or "1.5 L" are classes
 SEPARATORS = "|;,"  # of tags, in order of precedence
+ZEROS_AND_ONES = {"0", "1", "0.0", "1.0", "False", "True"}
 COMBINATIONS_PER_TAG = 2  # which the eight points of the compass, such as "north east", do not exceed
-_QUOTED = r"""'(?:[^'\\]|\\[\\'nt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4})*'|"(?:[^"\\]|\\.)*\""""
-_QUOTED_LIST = re.compile(rf"[\[({{]\s*(?:(?:{_QUOTED})[\s,]*)*[\])}}]")  # NumPy prints no commas
 _CODE = re.compile(r"(?!YES$|NO$|TRUE$|FALSE$)[A-Z]{2,5}")
 
 
@@ -113,8 +110,8 @@ def find_rows_with(texts: pa.Array, values: Collection[str]) -> np.ndarray:
 def split_tags(text: str, separators: str = SEPARATORS) -> list[str] | None:
     """Split a list in brackets, or else text at the first of `separators` that it has. None if it is malformed."""
     text = text.strip()
-    if _QUOTED_LIST.fullmatch(text):
-        parts = [_unquote(token) for token in re.findall(_QUOTED, text)]
+    if QUOTED_LIST.fullmatch(text):
+        parts = list_quoted(text)
     elif re.match(r"""[\[({]\s*['"]""", text):
         return None
     elif re.fullmatch(r"\[[^\[\]]*\]|\{[^{}]*\}", text):
@@ -123,14 +120,6 @@ def split_tags(text: str, separators: str = SEPARATORS) -> list[str] | None:
     else:
         parts = next((text.split(each) for each in separators if each in text), [text])
     return [tag for tag in map(normalize_string, parts) if tag]
-
-
-def _unquote(token: str) -> str:
-    if "\\" in token:
-        with suppress(ValueError, SyntaxError):
-            text: str = json.loads(token) if token[0] == '"' else ast.literal_eval(token)
-            return text.encode(errors="replace").decode()  # Arrow rejects lone surrogates
-    return token[1:-1]
 
 
 def choose_separator(labels: Collection[str]) -> str:
@@ -156,7 +145,7 @@ def look_like_tag_lists(labels: Collection[str]) -> bool:
 
     Without quotes, the lists must be combinations of fewer tags, some of which occur both first and later.
     """
-    if 2 * sum(bool(_QUOTED_LIST.fullmatch(label.strip())) for label in labels) > len(labels):
+    if 2 * sum(bool(QUOTED_LIST.fullmatch(label.strip())) for label in labels) > len(labels):
         return True
     separator = choose_separator(labels)
     lists = {tuple(tags) for label in labels if (tags := split_tags(label, separator))}
@@ -165,6 +154,15 @@ def look_like_tag_lists(labels: Collection[str]) -> bool:
     if separator == "," and split_numbers_and_words(first | later):  # decimal commas or vectors
         return False
     return not repeat_items(lists) and len(first | later) < len(lists) and not first.isdisjoint(later)
+
+
+def measure_multi_hot(labels: Iterable[Any]) -> int:
+    """Return the one length of lists that hold only zeros and ones, which may be written as text, or else 0."""
+    lists = [split_tags(label, ", ") if isinstance(label, str) and label[:1] == "[" else label for label in labels]
+    if not all(isinstance(items, list) and {*map(str, items)} <= ZEROS_AND_ONES for items in lists):
+        return 0
+    lengths = set(map(len, lists))
+    return lengths.pop() if len(lengths) == 1 else 0
 
 
 def repeat_items(lists: Collection[Sequence[object]]) -> bool:

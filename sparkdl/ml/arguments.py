@@ -15,7 +15,7 @@ from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.autoconfig.inference import infer_network
-from sparkdl.api.autoconfig.label_detection import resolve_label
+from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.frames import convert_frame, is_rdd
 from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame, require_batch
@@ -218,6 +218,8 @@ def _choose_network(
         return spec, param_values["network"]
     if choose_task(spec, None).network is not None:
         return spec, "tabular"  # which stands for the task's own
+    if param_values.get("initialModel") is None:
+        spec = add_detected_task(df, spec, param_values.get("loss"), DEFAULT, None)
     if (network := resolve_label(df, spec, param_values.get("loss"), None).network) is not None:
         return spec, network
     if not full_batch:

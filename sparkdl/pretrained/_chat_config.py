@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from sparkdl.errors import InvalidValueError
-from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
+from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, add_tokens_to_definition
 from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
 from sparkdl.pretrained.source import ModelSource
 
@@ -31,7 +31,7 @@ def read_chat_files(source: ModelSource, config: Mapping[str, Any]) -> tuple[str
             f"the model has no {'tokenizer.json' if template else 'chat template'}. Choose an instruction-tuned model, "
             'whose name usually ends in "Instruct"'
         )
-    definition = content.decode()
+    definition = _add_listed_tokens(content.decode(), options)
     generation = source.read_json(GENERATION_CONFIG) or {}
     own = load_tokenizer(definition).token_to_id(_list_special_tokens(options).get("eos_token", ""))
     listed = [generation.get("eos_token_id"), config.get("eos_token_id"), own]
@@ -49,6 +49,14 @@ def build_chat_format(definition: str, configs: Mapping[str, Any]) -> ChatFormat
     options = configs[TOKENIZER_CONFIG]
     stops = tuple(configs[GENERATION_CONFIG]["eos_token_id"])
     return ChatFormat(definition, options["chat_template"], _list_special_tokens(options), stops)
+
+
+def _add_listed_tokens(definition: str, options: Mapping[str, Any]) -> str:
+    """Return a tokenizer.json with the added tokens that only tokenizer_config.json lists, as transformers adds them."""
+    known = {token.content for token in load_tokenizer(definition).get_added_tokens_decoder().values()}
+    listed = sorted(options.get("added_tokens_decoder", {}).items(), key=lambda item: int(item[0]))
+    missing = [token for _, token in listed if token["content"] not in known]
+    return add_tokens_to_definition(definition, missing) if missing else definition
 
 
 def _list_special_tokens(options: Mapping[str, Any]) -> dict[str, str]:

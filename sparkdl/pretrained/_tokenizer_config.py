@@ -99,6 +99,13 @@ def build_legacy_definition(source: ModelSource, options: Options) -> str:
     return json.dumps(definition)
 
 
+def add_tokens_to_definition(definition: str, added: list[Options]) -> str:
+    """Return the content of a tokenizer.json with further added tokens."""
+    tokenizer = _parse_definition(definition)
+    _add_tokens(tokenizer, added, {})
+    return str(tokenizer.to_str())
+
+
 def _read_definition(source: ModelSource, is_wordpiece: bool, **arguments: Any) -> Options:
     """Read tokenizer.json, or build its content for an older BERT model that has only vocab.txt."""
     if definition := source.read_json("tokenizer.json"):

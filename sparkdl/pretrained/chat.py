@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import json
-import operator
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
@@ -21,6 +19,7 @@ from sparkdl.pretrained._extra import import_optional_module
 from sparkdl.pretrained.tokenizer import CACHED_TOKENIZERS, SharedDefinition
 
 MARK = "\ue000answer\ue000"  # of private-use characters, which no chat contains
+MARKUP = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]")  # such as <|im_start|> or [INST]
 MIN_JINJA = (3, 1, 6)
 Message = Mapping[str, str]  # with the keys "role" and "content"
 
@@ -43,52 +42,115 @@ class ChatFormat(SharedDefinition):
 
     def encode_prompt(self, messages: Sequence[Message]) -> list[int]:
         """Return the token IDs of a chat up to the start of the next answer."""
-        return self._encode(self._render(messages, awaits_answer=True))
+        return self._encode(self._write_prompt(messages))
 
     def encode_example(self, messages: Sequence[Message]) -> Array:
         """Return the input of `TextDecoder`, in which each answer and the token that ends it are marked.
 
-        Each answer starts a new token, as it does in generation. The tokens after the last answer are left out.
+        The tokens before the last answer are those of `encode_prompt`. The messages after that answer are left out.
         """
-        text = self._render(messages, awaits_answer=False)
-        ids = list[int]()
-        end = 0
-        for i, message in enumerate(messages):
-            if message["role"] == "assistant":
-                start = max(end, self._find_start(text, messages, i))
-                ids += [token + 1 for token in self._encode(text[end:start])]
-                end = self._find_end(text, start, message["content"].strip())
-                ids += [-token - 1 for token in self._encode(text[start:end])]
-        if not ids:
-            raise DataError('A chat needs a message of the role "assistant" to learn from; got none. Add an answer.')
-        return np.array(ids, np.int32)
+        *earlier, last = _find_answers(messages)
+        prompt = self._write_prompt(messages[:last]) if last else self._split_at(messages[:1], 0)[0]
+        encoding = load_tokenizer(self.definition).encode(prompt, add_special_tokens=False)
+        ids = np.array(encoding.ids, np.int32) + 1
+        starts, ends = np.array(encoding.offsets).reshape(-1, 2).T
+        for start, end in self._locate_answers(prompt, messages[:last], earlier):
+            ids[(ends > start) & (starts < end) & (ids > 0)] *= -1
+        answer = self._encode_after(prompt, encoding.ids, self._write_answer(messages[: last + 1]))
+        return np.concatenate([ids, -np.array(answer, np.int32) - 1])
 
-    def decode(self, ids: Sequence[int]) -> str:
-        """Return the text of generated tokens, without special ones."""
-        return str(load_tokenizer(self.definition).decode(ids))
+    def check_example(self, messages: Sequence[Message]) -> None:
+        """Raise DataError unless the loss covers the tokens that continue the chat's prompt in generation."""
+        last = _find_answers(messages)[-1]
+        if not last:
+            return
+        prompt = self.encode_prompt(messages[:last])
+        ids = self.encode_example(messages)
+        is_continued = (abs(ids[: len(prompt)]) - 1).tolist() == prompt and (ids[len(prompt) :] < 0).all()
+        is_asked = (
+            messages[last - 1]["role"] != "user" or self._split_at(messages[:last], last - 1, awaits_answer=True)[1]
+        )
+        if not (is_continued and is_asked):
+            fault = "writes another prompt each time" if is_asked else "leaves out the question"
+            raise DataError(
+                f"The chat template must give training and generation the same prompt, but {fault}. Correct the "
+                "model's chat_template, or choose another model."
+            )
 
-    def _find_start(self, text: str, messages: Sequence[Message], index: int) -> int:
-        """Return the position in `text` at which generation would begin the answer at `index`.
+    def decode(self, ids: Sequence[int], *, keeps_special: bool = False) -> str:
+        """Return the text of generated tokens, by default without the special ones."""
+        return str(load_tokenizer(self.definition).decode(ids, skip_special_tokens=not keeps_special))
 
-        A template may end a prompt with markup that earlier answers lack, and that such an answer may resemble.
+    def _write_prompt(self, messages: Sequence[Message]) -> str:
+        """Render a chat up to its next answer. A prompt that already has the template's markup is only completed."""
+        text = messages[0]["content"].strip()
+        if len(messages) == 1 and (markup := MARKUP.match(text)):
+            before, _, after = self._split_at(messages, 0, awaits_answer=True)
+            written = next((after[:n] for n in range(len(after), 0, -1) if text.endswith(after[:n])), "")
+            if MARKUP.search(written) and (markup[0] in before or markup[0] in self.template):
+                bos = self.special_tokens.get("bos_token", "")
+                return bos * (before.startswith(bos) and not text.startswith(bos)) + text + after[len(written) :]
+        return self._render(messages, awaits_answer=True)
+
+    def _write_answer(self, messages: Sequence[Message]) -> str:
+        """Return the text that continues the prompt with the last message, up to the token that ends the answer.
+
+        A template may end a prompt with markup that it omits from a whole chat, such as <think>, or shorten the
+        answer. The answer then follows the prompt as it is, without repeating that markup.
         """
-        prompt = self._render(messages[:index], awaits_answer=True)
+        answer = messages[-1]["content"]
+        before, mark, after = self._split_at(messages, len(messages) - 1)
+        prompt = self._render(messages[:-1], awaits_answer=True) if messages[1:] else before
+        whole = self._render(messages, awaits_answer=False)
+        text = whole[len(prompt) :]
+        if mark and not (whole.startswith(prompt) and answer.strip() in text):
+            opened = prompt[len(os.path.commonprefix([prompt, before])) :]
+            answer = answer.removeprefix(opened if answer.startswith(opened) else opened.strip())
+            text = answer + after
+        return text[: self._find_end(text, 0, answer.strip()) if mark else self._refuse_answer(answer)]
+
+    def _locate_answers(
+        self, prompt: str, messages: Sequence[Message], indices: Sequence[int]
+    ) -> Iterator[tuple[int, int]]:
+        """Yield the range of the characters of each earlier answer in the prompt for `messages`."""
+        for i in indices:
+            before, mark, _ = self._split_at(messages, i, awaits_answer=True)
+            own = self._render(messages[:i], awaits_answer=True) if i else before
+            start = len(own if before.startswith(own) else before)
+            if mark:
+                yield start, self._find_end(prompt, start, messages[i]["content"].strip())
+
+    def _split_at(
+        self, messages: Sequence[Message], index: int, *, awaits_answer: bool = False
+    ) -> tuple[str, str, str]:
+        """Render a chat with MARK as the content of one message, and partition the text at that mark."""
         marked = [*messages[:index], {**messages[index], "content": MARK}, *messages[index + 1 :]]
-        before = self._render(marked, awaits_answer=False).partition(MARK)[0]
-        common = itertools.takewhile(bool, map(operator.eq, text, prompt))
-        return min(len(list(common)), len(before))
+        return self._render(marked, awaits_answer=awaits_answer).partition(MARK)
 
     def _find_end(self, text: str, start: int, answer: str) -> int:
-        """Return the position in `text` after the token that ends the answer."""
+        """Return the position in `text` after the token that ends the answer, which may itself end in that token."""
         first = text.find(answer, start)
-        stops = map(load_tokenizer(self.definition).id_to_token, self.stops)
-        ends = [at + len(stop) for stop in stops if (at := text.find(stop, first + len(answer))) >= 0]
-        if first < 0 or not ends:
-            raise DataError(
-                f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
-                "Choose an instruction-tuned model, or remove markup such as <think> from the answer."
-            )
-        return min(ends)
+        stops = filter(None, map(load_tokenizer(self.definition).id_to_token, self.stops))
+        after = start if first < 0 else first + len(answer)
+        ends = [at + len(stop) for stop in stops if (at := text.find(stop, max(start, first, after - len(stop)))) >= 0]
+        return min(ends) if ends else self._refuse_answer(answer)
+
+    def _refuse_answer(self, answer: str) -> NoReturn:
+        raise DataError(
+            f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
+            "Choose an instruction-tuned model."
+        )
+
+    def _encode_after(self, prompt: str, prompt_ids: list[int], answer: str) -> list[int]:
+        """Return the tokens of an answer within its chat, in which some tokenizers put no space before the answer.
+
+        If the answer would merge with the prompt's last token, the answer starts a new token, as in generation.
+        """
+        for context, known in ((prompt, prompt_ids), ("\n", self._encode("\n"))):
+            ids = self._encode(context + answer)
+            if ids[: len(known)] == known:
+                return ids[len(known) :]
+        return self._encode(answer)
 
     def _encode(self, text: str) -> list[int]:
         return list(load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
@@ -96,10 +158,18 @@ class ChatFormat(SharedDefinition):
     def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
         _check_sandbox()
         options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
+        options |= {"tools": None, "documents": None}
         try:
             return str(_compile_template(self.template).render(messages=list(messages), **options))
         except (jinja2.TemplateError, TypeError, ArithmeticError) as e:
             raise DataError(f"The model's chat template fails on a chat ({type(e).__name__}: {e}).") from e
+
+
+def _find_answers(messages: Sequence[Message]) -> list[int]:
+    indices = [i for i, message in enumerate(messages) if message["role"] == "assistant"]
+    if not indices:
+        raise DataError('A chat needs a message of the role "assistant" to learn from; got none. Add an answer.')
+    return indices
 
 
 @functools.lru_cache(CACHED_TOKENIZERS)

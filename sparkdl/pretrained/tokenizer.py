@@ -16,6 +16,10 @@ from sparkdl.pretrained._extra import import_optional_module
 
 CACHED_TOKENIZERS = 16  # a process that alternates between more parses one for every call
 MAX_CHARS_PER_TOKEN = 100  # longer text is cut before it is tokenized, which bounds the time per row
+PUNCTUATION = r"\p{P}!-/:-@\[-`{-~"  # with all symbols of ASCII, as in BERT
+UNSPACED = r"\p{Han}\p{Hiragana}\p{Katakana}\x{30fc}\p{Thai}\p{Lao}\p{Khmer}\p{Myanmar}\p{Tibetan}"  # scripts
+_BREAKS = rf"\s{PUNCTUATION}{UNSPACED}"
+WORD = rf"[{UNSPACED}]\p{{M}}*|[{PUNCTUATION}]|[^{_BREAKS}\p{{Cc}}\p{{Cf}}][^{_BREAKS}]*"
 
 
 class Tokens(NamedTuple):
@@ -150,24 +154,28 @@ class Tokenizer(SharedDefinition):
         return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
 
     def split_words(self, value: str | Sequence[str | None]) -> TokenizedWords:
-        """Tokenize a list of words, which are joined by spaces, or a text, which is split as the model splits it.
+        """Tokenize a list of words, which are joined by spaces. A text is read as the list of its `find_words`.
 
         :meta private:
         """
-        text = value if isinstance(value, str) else " ".join(word or "" for word in value)
+        if isinstance(value, str):
+            offsets = find_words(value)
+            return self.split_words([value[start:end] for start, end in offsets])._replace(text=value, offsets=offsets)
+        text = " ".join(word or "" for word in value)
         encoding = _build_tokenizer(self.definition, 0, "right", self.split_special_tokens).encode(text)
         inner = np.array(encoding.offsets[1:-1], np.intp).reshape(-1, 2)  # without the special tokens
-        if isinstance(value, str):
-            bounds = np.flatnonzero(np.diff(encoding.word_ids[1:-1], prepend=-1, append=-1))
-            offsets = np.column_stack([inner[bounds[:-1], 0], inner[bounds[1:] - 1, 1]])
-            offsets[:, 0] = [end - len(text[start:end].lstrip()) for start, end in offsets]
-            is_word = offsets[:, 0] < offsets[:, 1]  # some tokenizers keep white space
-            return TokenizedWords(text, np.array(encoding.ids) + 1, 1 + bounds[:-1][is_word], offsets[is_word])
         lengths = np.array([len(word or "") for word in value], np.intp)
         ends = np.cumsum(lengths + 1) - 1
         # A token for the space before a word belongs to that word.
         first_tokens = 1 + np.searchsorted(inner[:, 1], ends - lengths)
         return TokenizedWords(text, np.array(encoding.ids) + 1, first_tokens, np.column_stack([ends - lengths, ends]))
+
+    def spell(self, ids: Sequence[int]) -> str:
+        """Return the text of token IDs, with the special tokens.
+
+        :meta private:
+        """
+        return str(self._backend.decode(ids, skip_special_tokens=False))
 
     def describe_pairs(self) -> tuple[int, bool]:
         """Return the number of separators between two texts, and whether the second text has its own token type.
@@ -176,6 +184,18 @@ class Tokenizer(SharedDefinition):
         """
         encoding = self._backend.encode("", "")
         return len(encoding.ids) - 2, any(encoding.type_ids)
+
+
+def find_words(text: str) -> Array:
+    """Return the offsets (W, 2) of a text's words. Each punctuation mark is a word, as is each letter of `UNSPACED`."""
+    words = _build_word_splitter().pre_tokenize_str(text)
+    return np.array([offsets for _, offsets in words], np.intp).reshape(-1, 2)
+
+
+@functools.cache
+def _build_word_splitter() -> Any:
+    library = import_optional_module("tokenizers")
+    return library.pre_tokenizers.Split(library.Regex(WORD), "removed", invert=True)
 
 
 def _parse_definition(definition: str) -> Any:

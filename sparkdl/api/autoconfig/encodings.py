@@ -7,12 +7,13 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.api.autoconfig.profile import DENSITY_ROWS, measure_word_vectors
+from sparkdl.api.sources import Detect, Source, get_file_formats
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import Category, DataSpec, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
@@ -42,9 +43,6 @@ from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.defaults.columns import fill_identifier_defaults, may_detect_text
 from sparkdl.defaults.sources import Source as RuleSource
-
-if TYPE_CHECKING:
-    from sparkdl.api.sources import Detect, Source
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +92,7 @@ def infer_column_kinds(
         kinds |= {} if kind is None else {name: kind}
     ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]
     # The reader of a text file has already guessed which of its strings are times.
-    formats = source.file_formats
+    formats = get_file_formats(source.rows)
     times = [f.name for f in fields if formats.get(f.name) in TIME_FORMATS]
     forgiven = {*kinds, *times} if spec.reading.forgives_guesses else set()
     lenient = [name for name in spec.features if name in spec.lenient or name in forgiven]
@@ -109,7 +107,7 @@ def _guess_string_kinds(
     others = [name for name in sample if reads_units and name not in plain]
     units = {name: unit for name in others if (unit := choose_unit(name, sample[name], spec.missing))}
     numbers = spec.numbers
-    if reads_units and DECIMAL_COMMA in source.file_formats.values() and not (numbers and numbers.format):
+    if reads_units and DECIMAL_COMMA in get_file_formats(source.rows).values() and not (numbers and numbers.format):
         numbers = replace(numbers or Number(), format="decimal-comma")
     examined = source.examine_strings([*plain, *units], spec.missing, units) if plain or units else {}
     for name in sample:

@@ -14,6 +14,7 @@ from sparkdl.api.autoconfig.kinds import SHORT_LIST, choose_kind, explain_unusab
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig
+from sparkdl.data.conventions.chats import CHAT_NAMES, CONTEXT_NAMES, HISTORY, PROMPT_NAMES, SYSTEM_NAMES
 from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
@@ -24,6 +25,8 @@ from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, get_image
 Kinds = dict[str, dict[str, Any]]
 
 UNNAMED = re.compile(r"_c\d+|__index_level_\d+__")
+FIRST_TEXT = re.compile("(?i)(query|question|premise|anchor)(_?text)?")
+PAIR_NAME = re.compile(rf"{FIRST_TEXT.pattern}|hypothesis|passage|(sentence|text|question)_?[12ab]")
 TOKENIZER_OUTPUTS = ("attention_mask", "token_type_ids", "special_tokens_mask")
 
 
@@ -59,6 +62,7 @@ def select_features(
         main, others = _find_main_input([column for column in columns if column.name not in skipped], given, label)
         skipped |= others
         is_alone |= main is not None
+        columns.sort(key=lambda column: column.name != main)
     features: Kinds = {}
     for column in (column for column in columns if column.name not in skipped):
         kind = {"kind": "chat"} if given.task == GENERATION else choose_kind(column, given, is_alone)
@@ -147,9 +151,10 @@ def _find_main_input(
         return None, {column.name: reason for column in columns if column.name not in images}
     if given.task == GENERATION:
         prompts = _find_prompts(columns, label)
-        return prompts, {column.name: f"the model reads {prompts!r}" for column in columns if column.name != prompts}
+        reason = f"the model reads {format_names(prompts)}"
+        return prompts[0], {column.name: reason for column in columns if column.name not in prompts}
     if given.modality == "text" and not given.tagged:
-        texts = _find_texts(columns, str(given.network))
+        texts = _find_texts(columns, given)
         reason = f"{given.network} reads {format_names(texts)}. To choose one text or a pair, list the features"
         return None, {column.name: reason for column in columns if column.name not in texts}
     main: str | None
@@ -203,31 +208,76 @@ def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | Non
     return found[0]
 
 
-def _find_texts(columns: Sequence[ColumnProfile], network: str) -> list[str]:
+def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]:
     """Return the one or two columns that a pretrained text model reads. Short texts look like categories."""
     strings = [column for column in columns if is_text(column.type) and not column.is_row_id]
     short = [column for column in strings if column.kind == "category"]
     texts = [c for c in strings if c.kind == "text"] or [c for c in short if c.longest_text > 2] or short or strings
     found = [column.name for column in texts]
+    # A query repeats for each of its candidates.
+    repeated = [column.name for column in short if column.name not in found]
+    partners = [name for name in repeated if PAIR_NAME.fullmatch(name)]
+    partners = partners or [c.name for c in short if c.name in repeated and c.longest_text > 2 and _reads_pairs(given)]
+    if len(found) == 1 and len(given.resumed_features) != 1:
+        found += partners
     if len(found) not in (1, 2):
         raise ConfigError(
-            f"{network} reads one column of texts, or two for pairs; got {format_names(found) or 'none'}. Choose them "
-            "with features= or --features."
+            f"{given.network} reads one column of texts, or two for pairs; got {format_names(found) or 'none'}. "
+            "Choose them with features= or --features."
         )
     return found
 
 
-def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> str:
-    """Return the column that a language model reads. Without a label, the column must hold whole chats."""
-    found = [column.name for column in columns if holds_messages(column.type)]
-    found += [column.name for column in columns if label and is_text(column.type) and not column.is_row_id]
-    if len(found) != 1:
+def _reads_pairs(given: Selection) -> bool:
+    """Return whether the network is a finished reranker, which has one output, or a model of entailment."""
+    from sparkdl.pretrained.loading import read_model_config
+
+    config = read_model_config(str(given.network)) if given.reads_contents else {}
+    labels = [str(name).lower() for name in config.get("id2label", {}).values()]
+    return "SequenceClassification" in str(config.get("architectures")) and (len(labels) == 1 or "entailment" in labels)
+
+
+def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given: Selection) -> Sequence[ColumnProfile]:
+    """Put the texts of a pair in the order of the checkpoint, of their roles, or else of the file.
+
+    Readers of JSON sort the columns by name, and `written` has their order in the file. The roles decide only if that
+    order is lost, and the model tells the texts apart.
+    """
+    names = [column.name for column in columns if is_text(column.type)]
+    if given.features or len(names) < 2 or not (given.modality == "text" or given.task == "text_pairs"):
+        return columns
+    order = [*given.resumed_features, *written, *(column.name for column in columns)]
+    is_lost = not (given.resumed_features or written) and names == sorted(names)
+    if is_lost and (given.unlabeled_task or _reads_pairs(given)):
+        order.sort(key=lambda name: (not FIRST_TEXT.fullmatch(name), "neg" in name.lower()))
+    return sorted(columns, key=lambda column: order.index(column.name))
+
+
+def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
+    """Return the column of prompts or chats that a language model reads, followed by the columns that complete it."""
+    names = {column.name.lower(): column.name for column in columns}
+    if {"chosen", "rejected"} <= {*names, label.lower()}:
         raise ConfigError(
-            "A language model reads one column of chats, or one of prompts with a label; got "
-            f"{format_names(found) or 'none'}. Name the answers as the label, and the prompts with features= or "
-            "--features. Join several texts into one column."
+            'Preference pairs are not supported; got the columns "chosen" and "rejected". To learn the chosen answers '
+            'alone, exclude "rejected".'
         )
-    return found[0]
+    chats = [c for c in columns if (holds_messages(c.type) and c.name.lower() != HISTORY) or c.spells_chats]
+    texts = [c for c in columns if label and is_text(c.type) and not (c.is_row_id or c.spells_chats)]
+    found = [column.name for column in chats + texts]
+    # Such a column has always been read alone.
+    if len(found) == 1 and (label or "role" in str(chats[0].type)):
+        return found
+    usual = (*PROMPT_NAMES, *CHAT_NAMES) if label else CHAT_NAMES
+    main = [names[name] for name in usual if names.get(name) in found] or [column.name for column in chats]
+    if not main or (len(main) > 1 and main[0].lower() not in usual):
+        raise ConfigError(
+            "A language model reads one column of chats, or prompts with a label; got "
+            f"{format_names(found) or 'none'}. Name the answers as the label, and the prompts with features= or "
+            "--features."
+        )
+    parts = (*SYSTEM_NAMES, *(("question", *CONTEXT_NAMES) if label else ()))
+    others = [c.name for c in columns if (is_text(c.type) and c.name.lower() in parts) or c.name.lower() == HISTORY]
+    return list(dict.fromkeys([main[0], *others]))
 
 
 def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:

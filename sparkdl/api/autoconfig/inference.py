@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
 from sparkdl.api.autoconfig.config import InferredConfig
+from sparkdl.api.autoconfig.features import order_texts
 from sparkdl.api.autoconfig.label_detection import detect_task
 from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.autoconfig.look_alikes import review_integer_lists
@@ -23,7 +24,7 @@ from sparkdl.api.autoconfig.sampling import (
     sample_and_profile,
 )
 from sparkdl.api.autoconfig.selection import Selection
-from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.sources import get_file_formats, is_spark_frame
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
@@ -56,6 +57,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
     columns = _review_lists(profile_columns(sample, names, rows, path), lambda: sample, spec, given)
     has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
     given = detect_task(sample, spec, names, given, has_images=has_images, path=path)
+    columns = list(order_texts(columns, list(get_file_formats(rows)), given))
     if given.earlier_features is not None and not is_spark_frame(rows):
         # Every release has read these, while Spark's reader missed the columns that a first file lacks.
         scalars = [column.name for column in columns if is_number(column.type) or is_text(column.type)]

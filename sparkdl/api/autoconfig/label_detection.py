@@ -6,6 +6,7 @@ Every way to call `fit` asks `detect_task`. The task of any other label follows 
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,21 +19,28 @@ import pyarrow as pa
 from sparkdl.api.autoconfig.files import find_file_content
 from sparkdl.api.autoconfig.lists import profile_lists
 from sparkdl.api.autoconfig.look_alikes import are_attributes, have_word_order
+from sparkdl.api.autoconfig.opening import open_rows
+from sparkdl.api.autoconfig.sampling import read_sample
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
-from sparkdl.api.sources import _open_source
+from sparkdl.api.autoconfig.stored import read_resumed_settings
+from sparkdl.api.autoconfig.tag_forms import decode_lists, find_annotated_text, find_word_column
+from sparkdl.api.sources import _open_source, is_spark_frame
 from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
 from sparkdl.api.training.recipes.selection import name_network
+from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.data import DataSpec
+from sparkdl.data.conventions.word_rows import list_sentence_names
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_binary_type, is_list, is_number, is_text
 from sparkdl.data.io.files import find_format
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
+from sparkdl.data.names import match_batch
 from sparkdl.data.spec import GENERATION, REPLACED_TASKS, SEGMENTATION, TAGGING, require_built_in_task
 from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.data.text_labels import repeat_items
+from sparkdl.data.text_labels import measure_multi_hot, repeat_items
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import LABEL_PADDING
@@ -40,7 +48,9 @@ from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
-from sparkdl.tasks.registry import TASKS, rules_out_classes, takes_classes
+from sparkdl.tasks.registry import MULTILABEL, TASKS, rules_out_classes, takes_classes
+
+log = logging.getLogger(__name__)
 
 MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; the others are reported as invalid
 
@@ -52,6 +62,7 @@ def detect_task(
 
     Raises:
         ConfigError: If the user has named another task than the network has.
+        DataError: If the labels have a form that no task takes.
     """
     if names_pretrained_model(given.network):
         from sparkdl.pretrained.loading import read_architecture
@@ -62,15 +73,73 @@ def detect_task(
     has_masks = has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path)))
     tagged = _find_tagged_column(sample, spec.label_name, names, given) if _may_tag(spec, given) else None
     task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
+    if task is None and _may_tag(spec, given) and _holds_multi_hot(sample[spec.label_name], spec.label_name, given):
+        task = MULTILABEL.name
     require_built_in_task(task)
     if has_masks:  # of the listed columns, only the images are read
         return given._replace(task=task, features=())
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
 
 
+def name_tag_column(spec: DataSpec, given: Selection) -> str | None:
+    """Return the label's name if a file with one word per line may be read by sentences."""
+    is_open = len(given.features) < 2 and not given.has_row_labels and _may_tag(spec, given)
+    return spec.label_name if is_open else None
+
+
+def add_detected_task(
+    data: Any, spec: DataSpec, loss: Any, network: str | None, plan: CheckpointPlan | None
+) -> DataSpec:
+    """Return a spec that names its one feature with the task that the short form of `fit` would detect."""
+    given = Selection(spec.features, network=network, has_row_labels=spec.declares_classification)
+    given = given.keep_to_version(spec)
+    is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
+    # The outputs of the user's own network decide its task.
+    if not (is_open and network and data is not None and name_tag_column(spec, given) and takes_classes(loss)):
+        return spec
+    sample = _read_texts_and_labels(data, spec, given)
+    if sample is None or given.keep_to(read_resumed_settings(plan)).reads_label_lists:
+        return spec
+    given = given._replace(task=None if loss is None else "classification")
+    task = detect_task(sample, spec, spec.features, given, has_images=False).task
+    return spec if task == given.task else replace(spec, task=task)
+
+
+def _read_texts_and_labels(data: Any, spec: DataSpec, given: Selection) -> pa.Table | None:
+    """Return the first rows, or None if the types of the columns leave the task no choice."""
+    names = [*spec.features, spec.label_name]
+    feature, label = (_find_type(data, name) for name in names)
+    has_words = pa.types.is_null(feature) or is_text(unnest(feature)[1])
+    if spec.image != "none" or not (has_words or (is_list(feature) and is_list(label))):
+        return None
+    if is_number(label) and given.network == DEFAULT:
+        return None
+    with suppress(DataError):  # reported when the rows are read
+        rows = open_rows(data, spec, spec.features, (), spec.label_name).rows
+        if is_spark_frame(rows):
+            from sparkdl.data.spark.columns import quote_column
+
+            kept = {*names, *list_sentence_names(rows.columns)}
+            rows = rows.select(*(quote_column(name).alias(name) for name in rows.columns if name in kept))
+        sample = match_batch(read_sample(rows, spec.label_columns), names)
+        return sample if len(sample) and all(sample.column_names.count(name) == 1 for name in names) else None
+    return None
+
+
+def _holds_multi_hot(labels: pa.ChunkedArray, name: str, given: Selection) -> bool:
+    """Return whether a pretrained model gets lists of 0 and 1. Other networks have always read them otherwise."""
+    is_multi_hot = not is_number(labels.type) and measure_multi_hot(labels.drop_null().to_pylist()) > 1 + is_text(
+        labels.type
+    )
+    if is_multi_hot and not given.modality:
+        log.warning('column %r holds lists of 0 and 1. For a probability per position, set the task "multilabel"', name)
+    return is_multi_hot and bool(given.modality)
+
+
 def _may_tag(spec: DataSpec, given: Selection) -> bool:
     """Return whether the user's settings allow the label to hold a class per word or step."""
-    can_tag = given.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS) or bool(given.modality)
+    can_tag = given.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS)
+    can_tag |= names_pretrained_model(given.network)
     # A program with its own task of that name is older than the built-in task.
     is_open = given.task in (None, "classification") and not given.reads_label_lists and TAGGING not in REPLACED_TASKS
     return (given.task == TAGGING or (is_open and can_tag)) and given.reads_contents and len(spec.label_columns) == 1
@@ -84,12 +153,27 @@ def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
 
 
 def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
+    """Return the column whose words or steps the label classifies, in any of the conventions."""
+    sample = sample.filter(sample[label].is_valid())
+    is_told = given.task == TAGGING
+    if found := _find_tagged_lists(sample, label, names, given, is_told or given.modality == "text"):
+        return found
+    if given.has_row_labels or given.modality not in ("", "text") or not len(sample):
+        return None
+    found = find_annotated_text(sample, label, names)
+    if not found and (lists := decode_lists(sample, label, names, is_told)) is not None:
+        found = _find_tagged_lists(lists, label, names, given._replace(trusts_guesses=False, network=None), is_told)
+    return found or find_word_column(sample, label, names, given, is_told)
+
+
+def _find_tagged_lists(
+    sample: pa.Table, label: str, names: Sequence[str], given: Selection, is_expected: bool
+) -> str | None:
     """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
 
-    Unless the task or the network calls for tagging, lists of numbers with one length are left to regression. Lists
-    that repeat no item, and attributes of the items, are left to multi-label tasks.
+    Unless tagging `is_expected`, lists of numbers with one length are left to regression. Lists that repeat no item,
+    and attributes of the items, are left to multi-label tasks.
     """
-    sample = sample.filter(sample[label].is_valid())
     labels = decode_arrow_encodings(sample[label].combine_chunks())
     if not (len(labels) and is_list(labels.type)) or not (
         is_text(labels.type.value_type) or fits_int64(labels.type.value_type)
@@ -102,7 +186,7 @@ def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], give
     if not aligned:
         return None
     tagged = max(words, key=lambda name: len(lists[name].flatten().unique()), default=aligned[0])
-    if given.task == TAGGING or given.modality == "text":
+    if is_expected:
         return tagged
     tags = [row or () for row in labels.to_pylist()]
     are_names = is_text(labels.type.value_type)

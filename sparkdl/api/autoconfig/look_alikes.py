@@ -24,6 +24,7 @@ from sparkdl.api.autoconfig.kinds import SHORT_LIST
 from sparkdl.api.autoconfig.lists import MAX_SPREAD, TOKEN_NAME
 from sparkdl.api.autoconfig.probes import probe_readings
 from sparkdl.api.autoconfig.profile import ColumnProfile
+from sparkdl.data.conventions.tagged_words import ENTITY_TAG, NOUN_TAGS
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.text_labels import find_label_unit, split_tags
 
@@ -49,8 +50,6 @@ TRADED_CURRENCIES = re.compile(
 )
 MONEY = re.compile(r"\d[.,'\s]\d\d")  # cents or thousands
 ROUND_PRICE = re.compile(r"[059]$")
-SCHEME_TAG = re.compile(r"O|[BI][-_].+")
-NOUN_TAGS = {"noun", "nn"}
 
 
 def review_integer_lists(
@@ -156,7 +155,7 @@ def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
     """
     rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
     counts = Counter(tag for _, names in rows for tag in names)
-    in_scheme = sum(count for tag, count in counts.items() if SCHEME_TAG.fullmatch(tag))
+    in_scheme = sum(count for tag, count in counts.items() if ENTITY_TAG.fullmatch(tag))
     if 2 * in_scheme > counts.total() or not NOUN_TAGS.isdisjoint(map(str.lower, counts)):
         return False
     are_grouped = _are_sorted(tags)

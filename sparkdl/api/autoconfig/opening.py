@@ -12,8 +12,10 @@ from sparkdl.api.autoconfig.choice import FIT_ON_FRAME, FIT_ON_MATRIX, FIT_ON_PA
 from sparkdl.api.frames import convert_frame, is_instance, is_rdd
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataFiles, DataSpec
+from sparkdl.data.conventions.word_rows import list_sentence_names
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.io.sentences import request_tags
 from sparkdl.data.layouts.folders import FolderContents, describe_folder
 from sparkdl.errors import DataError
 
@@ -39,11 +41,18 @@ class OpenedRows(NamedTuple):
     path: str = ""
 
 
-def open_rows(data: Any, draft: DataSpec, features: Sequence[str], excluded: Sequence[str]) -> OpenedRows:
-    """Open a path, a frame, an RDD or arrays. `draft` is a provisional spec with the column names."""
+def open_rows(
+    data: Any, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: str | None = None
+) -> OpenedRows:
+    """Open a path, a frame, an RDD or arrays. `draft` is a provisional spec with the column names.
+
+    If the label may hold the `tags` of words, a file with one word per line is read by sentences.
+    """
     labels = draft.label_columns
     if isinstance(data, str | os.PathLike):
-        files = open_file_dataset(data, expected_columns=labels, text_columns=draft.text)
+        files = open_file_dataset(
+            data, expected_columns=labels, text_columns=draft.text, _tags=request_tags(features, tags)
+        )
         return OpenedRows(data, files, features, FIT_ON_PATH, os.fspath(data))
     door = FIT_ON_MATRIX if is_array_pair(data) else FIT_ON_FRAME
     if is_rdd(data) and not features:
@@ -60,6 +69,7 @@ def open_rows(data: Any, draft: DataSpec, features: Sequence[str], excluded: Seq
     rows = data
     if is_instance(data, "pandas", "DataFrame"):  # an excluded column may be one that Arrow cannot convert
         rows = data.assign(**{name: None for name in excluded if name in data and name not in labels})
+        excluded = [*excluded, *list_sentence_names(data.columns if tags else ())]
     return OpenedRows(data, to_arrow_table(rows, [*features, *labels, *excluded] if features else ()), features, door)
 
 

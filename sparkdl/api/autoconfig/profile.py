@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.files import FileContent, find_file_content
 from sparkdl.api.autoconfig.lists import MAX_VALUES, ListProfile, profile_lists
+from sparkdl.data.conventions.chats import parse_chat
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -75,6 +76,7 @@ class ColumnProfile:
         counts_rows: Whether distinct integers ascend from row to row, or lie as close together as row numbers.
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
+        spells_chats: Whether the first string is a list of messages, written as JSON or Python.
     """
 
     name: str
@@ -91,6 +93,7 @@ class ColumnProfile:
     counts_rows: bool = False
     is_saved_index: bool = False
     may_hold_codes: bool = False
+    spells_chats: bool = False
 
     @property
     def is_row_id(self) -> bool:
@@ -136,6 +139,7 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         counts_rows=is_distinct and pa.types.is_integer(dtype) and _resemble_row_numbers(values),
         is_saved_index=_is_saved_index(name, sample),
         may_hold_codes=_may_hold_codes(name, sample),
+        spells_chats=is_text(dtype) and any(map(parse_chat, values.drop_null()[:1].to_pylist())),
     )
 
 

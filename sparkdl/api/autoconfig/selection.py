@@ -39,8 +39,10 @@ class Selection(NamedTuple):
         reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
         modality: What the network reads if it is a pretrained model: "text", "image" or "chat".
         tagged: The column of lists whose steps the label classifies, if any.
-        reads_label_lists: Whether a PyTorch module, the loss or `data.tags` decides what a list of labels means.
+        reads_label_lists: Whether a PyTorch module, the loss, `data.tags` or a checkpoint decides what a list of labels means.
         trusts_guesses: Whether the checks for look-alikes are skipped, as in the runs of release 0.7.0.
+        has_row_labels: Whether the user has named the task "classification", so that a string is one class.
+        resumed_features: The features of the checkpoint to resume, in their order.
     """
 
     features: Sequence[str] = ()
@@ -58,6 +60,8 @@ class Selection(NamedTuple):
     tagged: str | None = None
     reads_label_lists: bool = False
     trusts_guesses: bool = False
+    has_row_labels: bool = False
+    resumed_features: Sequence[str] = ()
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""
@@ -78,6 +82,8 @@ class Selection(NamedTuple):
             earlier_features=features,
             reads_contents=self.reads_contents and revision >= 3,
             trusts_guesses=self.trusts_guesses or revision == 3,
+            reads_label_lists=self.reads_label_lists or bool(checkpoint and not checkpoint.get("data.task")),
+            resumed_features=checkpoint.get("data.features") or (),
         )
 
     def keep_to_version(self, spec: DataSpec) -> Selection:

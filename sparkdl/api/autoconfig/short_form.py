@@ -14,6 +14,7 @@ from sparkdl._text import format_names, match_name
 from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
 from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.inference import infer_config
+from sparkdl.api.autoconfig.label_detection import name_tag_column
 from sparkdl.api.autoconfig.opening import open_folder, open_rows, select_split
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, OWN_TASK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
@@ -154,12 +155,13 @@ def _complete_arguments(data: Any, wishes: Wishes, has_validation_set: bool, imp
         _check_loss(options["task"], resolve_component("loss", stored.get("loss") if loss is None else loss))
     if stored:
         return _continue_model(data, net, options, excluded, loss, stored, has_validation_set)
+    has_row_labels = options.get("task") == "classification"
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", "classification")
     # A file of weights may come from a release that chose otherwise.
     given = Selection(exclude=excluded, has_split=has_validation_set, reads_contents=weights is None)
-    given = given.keep_to(read_settings())
+    given = given.keep_to(read_settings())._replace(has_row_labels=has_row_labels)
     return _infer_call(data, net, options, given, loss, implied)
 
 
@@ -246,20 +248,23 @@ def _infer_call(
     if task is None and (loss is not None or _is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
     features = draft.features if "features" in arguments else ()
-    opened = open_rows(data, draft, features, given.exclude)
+    given = given.add_options(arguments)._replace(features=features, task=task, network=network)
+    given = given.keep_to_version(draft)
+    may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
+    if may_be_module or takes_values(resolve_component("loss", loss)):
+        given = given._replace(reads_label_lists=True)
+    opened = open_rows(data, draft, features, given.exclude, name_tag_column(draft, given))
     if lacks_label(draft):
         raise ConfigError(
             f"fit needs the column to predict; got no label. Pass label=..., with one of "
             f"{format_names(opened.rows.schema.names)}."
         )
-    given = given.add_options(arguments)._replace(features=opened.features, task=task, network=network)
-    given = given.keep_to_version(draft)
-    may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
-    if may_be_module or takes_values(resolve_component("loss", loss)):
-        given = given._replace(reads_label_lists=True)
+    given = given._replace(features=opened.features)
     with supervise(opened.rows):
         inferred, hints = infer_config(opened.rows, DataConfig(draft, opened.path), given, opened.door)
     chosen = inferred.spec_arguments
+    if "task" in chosen and not given.has_row_labels:  # a spec or the classes only imply classification
+        arguments["task"] = chosen["task"]
     columns = {"columns": {**chosen.get("columns", {}), **(arguments.get("columns") or {})}}
     spec = resolve_spec(chosen | arguments | columns | {"features": chosen["features"]})
     default_loss: Any = None if spec.task_name else inferred.loss

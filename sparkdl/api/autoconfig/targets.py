@@ -19,7 +19,14 @@ from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.text_labels import choose_separator, collect_tags, repeat_items, split_tags, weigh_spaces
+from sparkdl.data.text_labels import (
+    choose_separator,
+    collect_tags,
+    measure_multi_hot,
+    repeat_items,
+    split_tags,
+    weigh_spaces,
+)
 from sparkdl.errors import DataError
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import (
@@ -145,6 +152,8 @@ def _add_tags(spec: DataSpec, labels: _Labels) -> DataSpec:
     if labels.is_written:
         if BINARY_LABELS.issuperset(label.strip().lower() for label in values.difference(spec.missing)):
             return spec
+        if not spec.tags and (width := measure_multi_hot(values)) > 2:  # shorter lists may be the tags 0 and 1
+            return replace(spec, tags=tuple(range(width)))
         spec = _detect_spaced_tags(spec, values)
         if spec.tags:
             return spec

@@ -60,8 +60,9 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     needs_names = isinstance(info.shape, Inputs) and not info.spec.entries
     is_column = is_filled and (np.isscalar(x[0]) or _reads_lists(info, names[0]))
-    if is_column and needs_names and len(names) == 1:
-        return convert_prediction_input({names[0]: list(x)}, info)
+    optional = getattr(info.spec.columns.get(names[0]), "joined", ())
+    if is_column and needs_names and len(names) == 1 + len(optional):
+        return convert_prediction_input({names[0]: list(x)} | dict.fromkeys(optional, [None] * len(x)), info)
     try:
         array = np.asarray(x)
         # The scorer lists the required columns.

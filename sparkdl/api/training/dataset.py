@@ -43,6 +43,7 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.stats.time_split import check_time_type, choose_cutoff
@@ -281,18 +282,21 @@ def open_examples(
     spec = loaded.with_version_of(prepared)
     fitted = choose_task(spec, None)
     rows, valid = _match_libsvm_sizes(rows, valid, encoding or start.known)
+    labels = encoding.labels if encoding else start.merge_class_labels(classes)
     source = _open_source(
         fitted.make_fit_examples(rows, spec),
         None if valid is None else fitted.make_examples(valid, spec),
         expect_image_files(spec) if recipe is not None and recipe.takes_images(spec) else spec,
         info=encoding or start.known,
-        labels=encoding.labels if encoding else start.merge_class_labels(classes),
+        labels=labels,
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=hints.value_counts,
     )
     shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known, hints)
     if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
         shaped = IMAGE_RULES["cropping"](shaped, start.known)
+    if labels is None or labels.type is str:
+        shaped = get_label_kind(shaped).add_names(shaped, source.read_schema)
     inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, hints)
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)

@@ -285,6 +285,7 @@ def run_fit(
             on_start(fit_spec)
 
     with warn_of_earlier_result(), supervise(data) as stop:
+        options["knows_task"] = bool(hints.profiles)
         request = resolve_arguments(data, spec, replace(settings, callbacks=display.callbacks), valid=valid, **options)
         request = replace(request, hints=hints, decisions=[*earlier, *request.decisions])
         warn_of_lost_omissions(spec, settings.training, request.strategy)

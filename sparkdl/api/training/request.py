@@ -1,4 +1,4 @@
-"""The first step of a fit: converting its arguments to objects. Only masks and PyTorch modules need the data."""
+"""The first step of a fit: converting its arguments to objects. Only the task and modules need the data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, cast
 import numpy as np
 
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.label_detection import resolve_label
+from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -93,11 +93,12 @@ def resolve_arguments(
     backend: Master | Backend = "threads",
     importer: Any = import_network_and_loss,
     source: Source = USER,
+    knows_task: bool = False,
 ) -> FitRequest:
     """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if two conflict.
 
     `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is reported
-    for the arguments.
+    for the arguments. A caller that `knows_task` has already asked `detect_task`.
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)
@@ -119,6 +120,9 @@ def resolve_arguments(
             get_network_options(settings.net), settings.loss, metrics, valid is not None
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
+    plan = to_checkpoint_plan(checkpoints)
+    if not knows_task and weights is None:
+        data_spec = add_detected_task(data, data_spec, settings.loss, name_network(settings.net), plan)
     data_spec, position_loss, default_net = resolve_label(data, data_spec, settings.loss, settings.net)
     if default_net is not None:
         net = default_net if is_default else settings.net
@@ -126,7 +130,6 @@ def resolve_arguments(
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
-    plan = to_checkpoint_plan(checkpoints)
     # A run that a release began keeps its sorted tags and its inferred loss, whatever a module offers.
     is_released = name_network(settings.net) is None and get_revision(read_resumed_settings(plan)) < 3
     adapted = importer(data, ignore_module(data_spec) if is_released else data_spec, settings, classes)

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
+from sparkdl.apps.tagging.sentences import join_word_rows
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.columns import get_decoded_column
@@ -58,6 +59,9 @@ class Tagging(PositionClasses):
                 "column alone in data.features."
             )
         return spec
+
+    def make_examples(self, data: Any, spec: DataSpec) -> Any:
+        return join_word_rows(data, spec)
 
     def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
         inner, data = super().adapt_loss(loss, net, data)
@@ -160,7 +164,7 @@ class StepDecoder(Decoder):
         """Yield each text's entities. The score is the mean probability of an entity's tags."""
         assert self._text_kind is not None
         assert self.rows is not None
-        texts = self._text_kind.split_texts(self.rows)
+        texts = self._text_kind.split_texts(self.rows.to_pylist())
         for (text, _, _, offsets), tags, scores in zip(texts, self._iter_tags(y), y.max(axis=2), strict=True):
             spans = []
             for label, first, stop in find_entities(list(map(str, tags))):

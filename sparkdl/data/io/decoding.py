@@ -38,6 +38,8 @@ class TextFileLayout:
         splittable: Whether a task may start reading at any line.
         may_be_unquoted: Whether the file may be tab-separated text, in which quotes are ordinary characters.
         is_unquoted: Whether its quotes have turned out to be ordinary characters.
+        word_sep: The field separator of a file with one word per line and blank lines between its sentences.
+        sentence_column: The column that numbers the sentences of a table with one word per row.
     """
 
     encoding: str | None = None
@@ -51,6 +53,8 @@ class TextFileLayout:
     splittable: bool = True
     may_be_unquoted: bool = False
     is_unquoted: bool = False
+    word_sep: str = ""
+    sentence_column: str = ""
 
 
 @dataclass

@@ -17,6 +17,7 @@ from pyarrow import fs
 
 from sparkdl._text import format_suggestion
 from sparkdl.credentials import redact
+from sparkdl.data.conventions.tag_names import add_tag_names
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import decoding, image_files
 from sparkdl.data.io import options as reader_options
@@ -27,6 +28,7 @@ from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
+from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.io.unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
@@ -189,6 +191,7 @@ def open_file_dataset(
     expected_columns: Collection[str] = (),
     text_columns: Collection[str] = (),
     _copies: CopyTarget | None = None,
+    _tags: TagRequest | None = None,
 ) -> FileDataset:
     """List the data files at a path and determine their schema. Text files are scanned completely.
 
@@ -235,6 +238,7 @@ def open_file_dataset(
         expected_columns=expected_columns,
         text_columns=text_columns,
         _copies=_copies,
+        _tags=_tags,
     )
     _check_readable_without_spark(reader, options)
     name = redact(os.fspath(source))
@@ -518,7 +522,8 @@ def _open_arrow_reader(stream: Any) -> Any:
 
 def _read_feather_schema(file: DataFile) -> pa.Schema:
     with file.open_seekable() as stream:
-        return pa.schema(map(_to_logical_field, _open_arrow_reader(stream).schema))
+        schema = _open_arrow_reader(stream).schema
+        return pa.schema(add_tag_names(map(_to_logical_field, schema), schema.metadata))
 
 
 def _to_logical_field(field: pa.Field) -> pa.Field:
@@ -550,7 +555,8 @@ def _read_parquet_schema(file: DataFile, durations: Collection[str] = ()) -> pa.
         instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
         utc = pa.timestamp("us", "UTC")
         schema = restore_intervals(pa.Table.from_batches([], parquet.schema_arrow), durations).schema
-        fields = add_footer_metadata(map(_to_logical_field, schema), parquet.metadata.metadata)
+        footer = parquet.metadata.metadata
+        fields = add_tag_names(add_footer_metadata(map(_to_logical_field, schema), footer), footer)
         return pa.schema([field.with_type(utc) if field.name in instants else field for field in fields])
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
+from sparkdl.data.conventions.chats import is_message
+from sparkdl.data.conventions.tagged_words import read_spans
 from sparkdl.data.io.arrow import VECTOR_FIELDS
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import get_members, get_nested, match_batch, resolve_names, select_sources
@@ -28,6 +32,9 @@ def _convert_cells(frame: Any) -> pa.Table:
         if getattr(first, "ndim", 0) > 1 and not is_vector(first):
             frame = frame.copy(deep=False)
             frame.isetitem(i, column.map(lambda value: value.tolist() if hasattr(value, "tolist") else value))
+        elif isinstance(first, list | tuple | dict) and _has_mixed_items(column):
+            frame = frame.copy(deep=False)
+            frame.isetitem(i, column.map(partial(json.dumps, default=lambda array: array.tolist()), na_action="ignore"))
         elif is_vector(first):
             vectors[i] = convert_vectors(column)
             frame = frame.copy(deep=False)
@@ -36,6 +43,18 @@ def _convert_cells(frame: Any) -> pa.Table:
     for i, values in vectors.items():
         table = table.set_column(i, table.field(i).name, values)
     return table
+
+
+def _has_mixed_items(cells: Any) -> bool:
+    """Return whether a pandas column holds entities or chats that no Arrow type fits, so that JSON must hold them."""
+    first = next((cell for cell in cells if isinstance(cell, list | tuple | dict) and cell), ())
+    if not first or (read_spans(first) is None and not (isinstance(first, list) and is_message(first[0]))):
+        return False
+    try:
+        pa.array(cells, from_pandas=True)
+    except (pa.ArrowException, TypeError):
+        return True
+    return False
 
 
 def is_vector(value: object) -> bool:

@@ -127,8 +127,9 @@ class TypeInference:
         options: Reader options.
         roles: How each known column is used, such as "number", "time" or "text". This limits the formats to try.
         default_role: The use that is assumed for columns absent from `roles`.
-        label: Name of the label column, whose text is normalized.
+        label: Name of the label column.
         missing: Missing-value markers in addition to the built-in ones.
+        normalizes_label: Whether the label's strings are trimmed and normalized, as the names of classes are.
     """
 
     options: ReaderOptions
@@ -136,6 +137,7 @@ class TypeInference:
     default_role: Role = "any"
     label: str | None = None
     missing: tuple[str, ...] = ()
+    normalizes_label: bool = True
 
     def find_candidate_types(self, name: str, column: pa.Array, quoted: bool) -> ColumnTypeCandidates:
         """Find the number, date and boolean formats that can parse every value in a batch of one column.
@@ -161,7 +163,12 @@ class TypeInference:
             return ColumnTypeCandidates()
         if not pa.types.is_string(column.type):
             fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
-            return ColumnTypeCandidates({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
+            return ColumnTypeCandidates(
+                {}
+                if role == "text" or (role == "verbatim" and name == self.label)
+                else dict.fromkeys(fitting, column.type),
+                all_quoted=False,
+            )
         allowed = self._list_candidate_value_formats(role)
         numbers = _try_parse_plain_numbers(column) if PLAIN in allowed else None
         if numbers is None:
@@ -280,7 +287,7 @@ class TypeInference:
         if value_format == TEXT:
             column = pc.utf8_ltrim_whitespace(column) if self.options.trim_left else column
             column = pc.utf8_rtrim_whitespace(column) if self.options.trim_right else column
-            return normalize_string_array(column) if name == self.label else column
+            return normalize_string_array(column) if name == self.label and self.normalizes_label else column
         if value_format == PLAIN:
             with suppress(pa.ArrowInvalid):
                 if not pc.is_nan(numbers := column.cast(arrow_type)).true_count:

@@ -1,9 +1,10 @@
-"""Strict parsing of JSON Lines files, and of files that hold one JSON array of objects."""
+"""Strict parsing of JSON Lines files, and of files that hold one JSON array of objects, possibly under a key."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -11,22 +12,37 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import json as arrow_json
 
+from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.arrow import map_leaf_types
 from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
+from sparkdl.data.names import select_sources
 from sparkdl.errors import DataError
 
 MIXED = {b"mixed": b"true"}  # field metadata of a string column in which some values were numbers or booleans
 # PyArrow rounds integers beyond 64 bits, and crashes on very deep nesting or on a line that is not an object.
 NEEDS_PYTHON = r":\s*-?\d{19,}\s*[,}]|(?:[\[{][^\]}\n]*){32}|(?m:^[ \t]*[^{\s])"
 MAX_DEPTH = 32
+ROWS_KEYS = ("data", "rows", "records", "examples", "instances")
+ARRAY = re.compile(rb"\s*\[(?![^\r\n]*\][ \t]*[\r\n]+\[)")  # unless each line holds one
+INDENTED_OBJECT = re.compile(rb'\s*\{(?:[ \t]*[\r\n]\s*"|[^\r\n]*\[[ \t]*[\r\n]\s+\{)')
+OBJECT_OF_ROWS = re.compile(rb'\s*\{[^\r\n]*?":\s*\[\s*\{')
+
+
+def is_document(head: bytes, is_whole_file: bool) -> bool:
+    """Return whether the first lines of a file begin one JSON value, instead of a value per line."""
+    is_one_line = is_whole_file and count_lines(head.strip()) == 0
+    return bool(ARRAY.match(head) or INDENTED_OBJECT.match(head) or (is_one_line and OBJECT_OF_ROWS.match(head)))
 
 
 class JsonParser:
     """Parses blocks of JSON lines into batches. Values keep their JSON types; scalars of mixed types become strings."""
 
-    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: TextParserState) -> None:
+    def __init__(
+        self, layout: TextFileLayout, options: ReaderOptions, state: TextParserState, expected: Collection[str] = ()
+    ) -> None:
         self._layout, self._options, self._state = layout, options, state
+        self._expected = expected
 
     def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
         """Parse blocks of JSON text into Arrow batches. `at_start` only matters to the CSV parser and is ignored."""
@@ -35,7 +51,14 @@ class JsonParser:
             for block in blocks:
                 document += block
                 check_record_size(len(document), self._state)
-            yield from self._rows_to_arrow_batches(self._parse_json_rows(document, 0))
+            rows = self._parse_json_rows(document, 0)
+            if rows and not ARRAY.match(document):
+                rows = self._unwrap_rows(
+                    rows[0], is_one_row=self._options.multiline or not count_lines(document.strip())
+                )
+            for batch in self._rows_to_arrow_batches(rows):
+                self._reject_column_oriented_json(batch)
+                yield batch
             return
         for block in blocks:
             if (table := _try_parse_with_pyarrow(block)) is not None:
@@ -48,7 +71,28 @@ class JsonParser:
                 )
             self._state.line += count_lines(block)
 
-    def _reject_column_oriented_json(self, table: pa.Table) -> None:
+    def _unwrap_rows(self, document: dict[str, Any], is_one_row: bool) -> list[dict[str, Any]]:
+        """Return the rows under one key of a file's only object, or else that object as one row.
+
+        Without expected columns, an object that the other rules of JSON files read as one row needs a usual key.
+        """
+        lists = {key: rows for key, rows in document.items() if isinstance(rows, list) and rows}
+        lists = {key: rows for key, rows in lists.items() if all(isinstance(row, dict) for row in rows)}
+        if self._options.rows_key in lists:
+            return lists[self._options.rows_key]
+        known = {key: len(select_sources(rows[0], self._expected)) for key, rows in lists.items()}
+        own = len(select_sources(document, self._expected))
+        keys = [key for key in lists if known[key] > own]
+        if not (keys or own):
+            keys = [key for key in lists if not is_message(lists[key][0]) and (key in ROWS_KEYS or not is_one_row)]
+        if len(keys) > 1:
+            raise DataError(
+                f"{self._state.path} must have its rows under one key; got {', '.join(map(repr, keys))}. Name the key "
+                f"in the option field. {OPTION_HELP}"
+            )
+        return lists[keys[0]] if keys else [document]
+
+    def _reject_column_oriented_json(self, table: pa.Table | pa.RecordBatch) -> None:
         """Raise DataError for the default output of pandas' `to_json`, which would be one row of huge structs."""
         if table.num_rows == 1 and table.num_columns > 1 and all(map(_is_struct_with_numeric_keys, table.schema.types)):
             raise DataError(

@@ -20,6 +20,7 @@ log = get_reader_logger(__name__)
 TEXT_FORMATS = ("csv", "json")
 FORMAT_NAMES = {"csv": "csv", "tsv": "csv", "json": "json", "jsonl": "json", "ndjson": "json"}
 EXTENSIONS = {**FORMAT_NAMES, "tab": "csv", "psv": "csv", "parquet": "parquet", "orc": "orc", "avro": "avro"}
+EXTENSIONS |= dict.fromkeys(("conll", "conllu", "iob", "iob2", "bio"), "csv")  # with one word per line
 COMPRESSIONS = {"gz": "gzip", "bz2": "bz2", "zst": "zstd"}
 # Names of files that accompany data.
 NEVER_DATA = rf"(?i:(readme|licen[cs]e|notice)(\.(txt|rst|html))?|{SYSTEM_FILE}|.*\.(md|crc))"
@@ -49,6 +50,7 @@ OPTION_FIELDS = {
     "ignoreTrailingWhiteSpace": "trim_right",
     "multiLine": "multiline",
     "mode": "mode",
+    "field": "rows_key",
 }
 _FIELDS_BY_LOWER_NAME = {name.lower(): target for name, target in OPTION_FIELDS.items()}
 
@@ -117,6 +119,7 @@ class ReaderOptions:
     multiline: bool = False
     mode: str = "FAILFAST"
     unsupported: tuple[str, ...] = ()
+    rows_key: str | None = field(default=None, kw_only=True)
 
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> ReaderOptions:

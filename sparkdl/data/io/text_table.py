@@ -9,25 +9,35 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain, dropwhile
+from itertools import chain, dropwhile, islice
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io._excel import CellTypes
 from sparkdl.data.io._signatures import recognize_format
 from sparkdl.data.io.arrow import find_common_type, map_leaf_types
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, find_spellings
 from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteError, detect_separator_and_header
-from sparkdl.data.io.decoding import TextFileLayout, TextParserState, decode_to_utf8_blocks, detect_utf16_or_utf32
+from sparkdl.data.io.decoding import (
+    TextFileLayout,
+    TextParserState,
+    count_lines,
+    decode_to_utf8_blocks,
+    detect_utf16_or_utf32,
+)
 from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, TypeInference, derive_column_type_hints
-from sparkdl.data.io.jsonl import MIXED, JsonParser
+from sparkdl.data.io.jsonl import MIXED, JsonParser, is_document
 from sparkdl.data.io.options import ReaderOptions, SavedReaderSettings, merge_options, select_options_saved_with_model
+from sparkdl.data.io.sentences import TagRequest, detect_sentences, parse_sentences
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
 from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.names import select_sources, unify_spellings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -89,6 +99,7 @@ class CsvJsonReader:
         expected_columns: Collection[str] = (),
         text_columns: Collection[str] = (),
         _copies: CopyTarget | None = None,
+        _tags: TagRequest | None = None,
     ) -> None:
         self._copies = _copies
         known = like or (SavedReaderSettings() if info is None else SavedReaderSettings(info.csv, info.detected))
@@ -112,14 +123,24 @@ class CsvJsonReader:
         roles |= dict.fromkeys(
             [*text_columns, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text"
         )
-        self.text_columns = tuple(name for name, role in roles.items() if role == "text")
+        self.text_columns = tuple(
+            name
+            for name, role in roles.items()
+            if role == "text" or (role == "verbatim" and spec and name == spec.label)
+        )
         self._expected = tuple(dict.fromkeys((*roles, *(columns or ()), *expected_columns)))
+        self._tag_request = _tags or (None if self._expected else TagRequest())
+        if spec is not None:
+            self._tag_request = get_label_kind(spec).request_sentences(spec if info is None else info.spec)
         self._features = frozenset(() if spec is None else spec.features)
         encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
         self._timestamps = set() if encoder is None else {c.name for c in encoder.columns if c.source == "time"}
         self.inference = TypeInference(self.options, roles)
         if spec is not None:
-            self.inference = TypeInference(self.options, roles, "unused", spec.label_name or None, spec.missing)
+            is_name = get_label_kind(spec).choose_role(spec) != "verbatim"
+            self.inference = TypeInference(
+                self.options, roles, "unused", spec.label_name or None, spec.missing, is_name
+            )
 
     def scan_column_types(self, split: FileSplit, layout: TextFileLayout | None) -> SchemaScanResult:
         """Validate part of a text file, and find the number, date and boolean formats that match each column.
@@ -191,6 +212,8 @@ class CsvJsonReader:
             for name, column in types.items()
             if name in self.inference.roles or self.inference.default_role == "any"
         }
+        # In the order of the file, which the two texts of a pair follow.
+        formats = {name: formats[name] for result in finished for name in result.profiles if name in formats} | formats
         detected = {"format": self.format, "sep": sep, "columns": formats}
         originals = [name for name, column in types.items() if self._needs_original(name, column, profiles[name])]
         types |= {ORIGINAL + name: ColumnType(pa.string()) for name in originals}
@@ -202,9 +225,16 @@ class CsvJsonReader:
         self, blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState, at_start: bool
     ) -> Iterator[pa.RecordBatch]:
         """Parse blocks of CSV or JSON text into Arrow batches, without yet casting columns to their inferred types."""
-        if self.format == "csv":
-            return CsvParser(layout, self.options, state).parse(blocks, at_start)
-        return map(self._respell_keys, JsonParser(layout, self.options, state).parse(blocks, at_start))
+        if layout.word_sep:
+            return parse_sentences(blocks, layout, state)
+        if self.format != "csv":
+            return map(
+                self._respell_keys, JsonParser(layout, self.options, state, self._expected).parse(blocks, at_start)
+            )
+        batches = CsvParser(layout, self.options, state).parse(blocks, at_start)
+        if layout.sentence_column:
+            return group_words(batches, layout.sentence_column, sorted({*layout.names} - {layout.sentence_column}))
+        return batches
 
     def _respell_keys(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Spell the keys of JSON objects like the expected columns, as the names of a CSV header are."""
@@ -282,12 +312,26 @@ class CsvJsonReader:
         while head.isspace() and (block := next(blocks, b"")):
             head += block
         if self.format == "csv":
-            layout = detect_separator_and_header(head, layout, options, self._expected, state)
-            # In a file of nothing but features, an empty row is a sample whose values are all missing.
-            layout = replace(layout, keep_empty_rows=self._features.issuperset(layout.names))
-        elif options.multiline or re.match(rb"\s*\[(?![^\r\n]*\][ \t]*[\r\n]+\[)", head):
+            return self._detect_table_layout(head, layout, state), chain([head], blocks)
+        second = [] if count_lines(head.strip()) else list(islice(blocks, 1))
+        if options.multiline or is_document(head, is_whole_file=not second):
             layout = replace(layout, is_document=True, splittable=False)
-        return layout, chain([head], blocks)
+        return layout, chain([head, *second], blocks)
+
+    def _detect_table_layout(self, head: bytes, layout: TextFileLayout, state: TextParserState) -> TextFileLayout:
+        request = self._tag_request
+        if request is not None and (sentences := detect_sentences(head, layout, request, state.path)):
+            return sentences
+        layout = detect_separator_and_header(head, layout, self.options, self._expected, state)
+        # In a file of nothing but features, an empty row is a sample whose values are all missing.
+        layout = replace(layout, keep_empty_rows=self._features.issuperset(layout.names))
+        if request is None or not request.is_tagger:
+            return layout
+        with suppress(DataError, StopIteration):  # which the scan reports
+            first = next(self.parse([head], layout, TextParserState(state.path), at_start=True))
+            if column := find_sentence_column(pa.table(first), request.words or ""):
+                return replace(layout, sentence_column=column, splittable=False)
+        return layout
 
     def _find_candidate_column_types(
         self, batches: Iterable[pa.RecordBatch], result: SchemaScanResult, cells: CellTypes

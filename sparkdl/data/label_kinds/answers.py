@@ -18,4 +18,4 @@ class Answers(Numbers):
         return profile.modality == self.modality
 
     def choose_role(self, spec: DataSpec) -> Role | None:
-        return "text"
+        return "verbatim"

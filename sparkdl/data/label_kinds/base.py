@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from sparkdl._images import Size
 from sparkdl._typing import Array, Shape
+from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -79,6 +80,14 @@ class LabelKind(ABC):
     def choose_role(self, spec: DataSpec) -> Role | None:
         """Limit the formats that the CSV and JSON readers try for the label."""
         return None
+
+    def request_sentences(self, spec: DataSpec) -> TagRequest | None:
+        """Return the columns to fill if a file with one word per line is to be read by sentences."""
+        return None
+
+    def add_names(self, spec: DataSpec, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
+        """Add the names of numbered classes from the metadata that `read_schema` finds for a column."""
+        return spec
 
     def list_file_columns(self, spec: DataSpec) -> list[str]:
         """List the columns whose strings are paths, if the labels are files."""

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
+from sparkdl.data.conventions.tag_names import read_tag_names
+from sparkdl.data.conventions.tagged_words import are_entity_tags, read_tagged_words, read_tags
 from sparkdl.data.io.arrow import (
     get_logical_type,
     is_list,
@@ -21,21 +25,27 @@ from sparkdl.data.io.normalize import (
     measure_lists,
     null_mask,
 )
+from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.label_kinds.base import LabelBatch, LabelProfile
 from sparkdl.data.label_kinds.positions import Positions
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import TAGGING, DataSpec
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.invalid_rows import NOT_TAGS
 from sparkdl.data.storage_fields import (
     StorageField,
     build_type_error,
 )
+from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import DataError
 from sparkdl.inputs import LABEL_PADDING
 
+log = logging.getLogger(__name__)
+
+CONVERSION = "Split or cast the column. A pretrained model also reads lists as text, and entities as offsets."
+
 
 class Steps(Positions):
-    """Lists with one class for each item of the feature's list."""
+    """Lists with one class for each item of the feature's list, or the entities of a text."""
 
     task = TAGGING
     unit = "step"
@@ -43,16 +53,51 @@ class Steps(Positions):
     def matches(self, profile: LabelProfile) -> bool:
         return profile.tagged is not None
 
+    def request_sentences(self, spec: DataSpec) -> TagRequest | None:
+        return TagRequest(spec.features[0], spec.label_name or None, is_tagger=True)
+
+    def add_names(self, spec: DataSpec, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
+        """Only entities need names. Other numbered tags are predicted as they are."""
+        names = () if spec.tag_names else read_tag_names(read_schema(spec.label_name), spec.label_name)
+        return replace(spec, tag_names=names) if are_entity_tags(names) else spec
+
     def choose_storage(self, spec: DataSpec, schema: pa.Schema) -> StorageField:
         names = spec.label_columns
         kind = get_logical_type(schema.field(names[0]).type)
         element = get_logical_type(kind.value_type) if is_list(kind) else pa.binary()
-        if not (is_text(element) or is_number(element) or pa.types.is_null(element)):
-            raise build_type_error(names[0], schema, "tagging needs a list of classes", "Split or cast the column.")
+        may_convert = _reads_texts(spec) and (is_text(kind) or pa.types.is_nested(kind))
+        if not (may_convert or is_text(element) or is_number(element) or pa.types.is_null(element)):
+            raise build_type_error(names[0], schema, "tagging needs a list of classes", CONVERSION)
         return StorageField(names, "steps", "str", (spec._label_length or 1,))
 
     def read(self, batch: LabelBatch) -> pa.Array:
-        return read_step_labels(batch.rows, batch.spec, batch.problems)
+        """Convert each row's classes to text, with null for each ignored step."""
+        spec = batch.spec
+        name = spec.label_name
+        labels = get_decoded_column(batch.rows, name)
+        batch.problems.add(name, "null", np.flatnonzero(null_mask(labels)), "null")
+        tags, steps = _read_lists(batch, labels)
+        for row, count in enumerate(steps):
+            if len(tags[row]) != count and not batch.problems.bad[row]:
+                example = f"{len(tags[row])} labels for {count} steps"
+                batch.problems.add(name, f"another length than {spec.features[0]!r}", np.array([row]), example)
+        names = dict(enumerate(spec.tag_names)) | dict.fromkeys((LABEL_PADDING, spec.unlabelled))
+        for row in range(len(tags)) if spec.tag_names else ():
+            if unnamed := [tag for tag in tags[row] if not isinstance(tag, str | None) and tag not in names]:
+                batch.problems.add(name, "a number beyond data.tag_names", np.array([row]), unnamed[0])
+        return pa.array((json.dumps([names.get(tag, tag) for tag in row]) for row in tags), pa.string())
+
+    def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:
+        """Named tags keep the order of their numbers."""
+        classes = super().fit_classes(spec, counts, known)
+        if known is None and classes.type is int and _reads_texts(spec):
+            log.warning('the tags are numbers. To find entities, list their names in data.tag_names, as "O", "B-PER"')
+        if known is not None or not counts.keys() <= set(spec.tag_names):
+            return classes
+        return LabelMap(tuple(name for name in spec.tag_names if name in counts))
+
+    def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:
+        return replace(super().inherit(spec, trained), tag_names=spec.tag_names or trained.tag_names)
 
     def list_classes(self, spec: DataSpec, stored: pa.Array) -> tuple[pa.Array, Array | None]:
         labels, rows, _, _ = _flatten(stored.to_pylist())
@@ -71,27 +116,30 @@ class Steps(Positions):
         return y
 
 
-def read_step_labels(batch: pa.RecordBatch, spec: DataSpec, problems: InvalidRowCollector) -> pa.Array:
-    """Convert lists of classes to text, with null for each ignored step. Add rows of another length to `problems`."""
-    name = spec.label_name
-    lists = get_decoded_column(batch, name)
-    problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
-    for feature in {*spec.features} & {*batch.schema.names}:
-        steps = get_decoded_column(batch, feature)
-        if is_text(steps.type):  # a tokenizer would split the words differently from their tags
+def _reads_texts(spec: DataSpec) -> bool:
+    return isinstance(spec.columns.get(spec.features[0]), TaggedText)
+
+
+def _read_lists(batch: LabelBatch, labels: pa.Array) -> tuple[list[list[Any]], Sequence[int]]:
+    """Return each row's tags, and its number of steps if the batch has the feature."""
+    feature = batch.spec.features[0]
+    has_feature = feature in batch.rows.schema.names
+    values = get_decoded_column(batch.rows, feature) if has_feature else pa.nulls(len(labels))
+    if not (_reads_texts(batch.spec) and has_feature):
+        if is_text(values.type):  # the network would split the words differently from their tags
             raise DataError(
                 f"Tags need a list of words with one word for each tag, but column {feature!r} holds strings. Split "
-                "the strings as they were tagged, for example with str.split."
+                "the strings as they were tagged, for example with str.split, or use a pretrained model."
             )
-        if is_list(steps.type):
-            lengths = measure_lists(lists), measure_lists(steps)
-            rows = np.flatnonzero((lengths[0] != lengths[1]) & ~problems.bad)
-            if len(rows):
-                example = f"{lengths[0][rows[0]]} labels for {lengths[1][rows[0]]} steps"
-                problems.add(name, f"another length than {feature!r}", rows, example)
-    ignored = (LABEL_PADDING, spec.unlabelled)
-    texts = (json.dumps([None if each in ignored else each for each in row or ()]) for row in lists.to_pylist())
-    return pa.array(texts, pa.string())
+        tags = [list(read_tags(row) or ()) for row in labels.to_pylist()]
+        return tags, measure_lists(values).tolist() if is_list(values.type) else ()
+    examples: list[tuple[list[Any], list[Any]]] = [([], [])] * len(labels)
+    for row, (value, label) in enumerate(zip(values.to_pylist(), labels.to_pylist(), strict=True)):
+        try:
+            examples[row] = read_tagged_words(value, [] if label is None else label)
+        except DataError as error:
+            batch.problems.add(batch.spec.label_name, NOT_TAGS, np.array([row]), str(error))
+    return [tags for _, tags in examples], [len(words) for words, _ in examples]
 
 
 def _flatten(stored: Iterable[str]) -> tuple[list[Any], Array, Array, Array]:

@@ -28,7 +28,7 @@ from sparkdl.data.storage_fields import (
     build_type_error,
 )
 from sparkdl.data.tabular.kinds.base import Role
-from sparkdl.data.text_labels import SEPARATORS, find_rows_with, is_missing_tag_list, split_tags
+from sparkdl.data.text_labels import SEPARATORS, find_rows_with, is_missing_tag_list, measure_multi_hot, split_tags
 from sparkdl.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -105,6 +105,8 @@ def _parse_tag_lists(spec: DataSpec, texts: pa.Array, problems: InvalidRowCollec
         parts = [whole] if whole in known else None
         if parts is None and not (whole and is_missing_tag_list(whole, spec.missing)):
             parts = split_tags(whole, separators)
+        if spec.tags == tuple(range(len(spec.tags))) and measure_multi_hot([whole]) == len(spec.tags) > 2:
+            parts = [str(k) for k, value in enumerate(split_tags(whole, ", ") or ()) if value in ("1", "1.0", "True")]
         lists.append([known[part] for part in parts or () if part in known])
         if parts is None:
             invalid.append(text)

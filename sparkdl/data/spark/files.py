@@ -45,6 +45,7 @@ from sparkdl.data.io.options import (
     select_options_saved_with_model,
     split_sheet_option,
 )
+from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.text_table import (
     CsvJsonReader,
     FileSplit,
@@ -98,6 +99,7 @@ def read_files(
     expected_columns: Collection[str] = (),
     text_columns: Collection[str] = (),
     _copies: CopyTarget | None = None,
+    _tags: TagRequest | None = None,
 ) -> DataFrame:
     """Read data files, or a Delta, Iceberg or catalog table, as a Spark DataFrame.
 
@@ -142,6 +144,7 @@ def read_files(
             expected_columns=expected_columns,
             text_columns=text_columns,
             _copies=_copies,
+            _tags=_tags,
         )
         files.require_columns(columns or (), paths[0])
         rows = create_dataframe_on_driver(spark, files, name)
@@ -178,6 +181,7 @@ def read_files(
             expected_columns=expected_columns,
             text_columns=text_columns,
             _copies=_copies,
+            _tags=_tags,
         )
         if file_format not in TEXT_FORMATS:
             rows = _read_self_describing_format(spark, paths, reader, options, format)

@@ -13,6 +13,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
+from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -25,7 +26,9 @@ from sparkdl.data.io.arrow import get_logical_type, is_list, to_spark_compatible
 from sparkdl.data.io.periods import get_period
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.names import select_fields
+from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import EPOCH, quote_column, quote_name
+from sparkdl.data.spark.location import escape_glob
 from sparkdl.errors import DataError
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark_settings import read_setting
@@ -106,6 +109,17 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
                 f"Spark reads column {name!r} as integers, so they must have one unit; got {unit!r} in {shown} and "
                 f"{expected!r} in {source}. Rewrite the file with that unit, or read it without Spark."
             )
+
+
+def read_footer_schema(df: DataFrame, name: str) -> pa.Schema:
+    """Return the schema of a DataFrame's first Parquet file, or an empty one if the query computes the column."""
+    plan = InputPlan(df, [name])
+    sources = re.findall(rf"(\S+) AS {re.escape(name)}#", plan.text)
+    is_stored = all(re.fullmatch(rf"\[?{re.escape(name)}#\d+", source) for source in sources)
+    paths = sorted(escape_glob(unquote(url)) for url in plan.files if is_stored and url.endswith(".parquet"))
+    for _, footer in _read_footers(df.sparkSession, paths[:1]) if paths else ():
+        return pq.read_schema(pa.BufferReader(MAGIC + footer))
+    return pa.schema([])
 
 
 def skip_unreadable_columns(schemas: Sequence[T.StructType], required: Collection[str]) -> list[T.StructType]:

@@ -18,6 +18,7 @@ PARTITION_ROWS = 1 << 33
 NOT_AN_IMAGE = "not an image"
 NOT_A_MASK = "not a mask of its image"
 NOT_A_CHAT = "not a usable chat"
+NOT_TAGS = "neither tags nor entities"
 OUTSIDE_DOMAIN = "out of range"  # followed by the rule of a loss
 # What happens to rows that stay usable. It is logged as a warning, whatever `handle_invalid` says.
 UNSCALED = "have more than 8 bits and no common range, which can erase their contrast. Train with data.pixel_range"
@@ -101,7 +102,7 @@ class InvalidRowCollector:
             self.bad[rows] = True
         example_value = example_value.item() if isinstance(example_value, np.generic) else example_value
         excerpt = example_value if isinstance(example_value, str) else repr(example_value)
-        limit = 2 * EXCERPT if reason in (NOT_AN_IMAGE, NOT_A_MASK, NOT_A_CHAT) else EXCERPT  # for the cause
+        limit = 2 * EXCERPT if reason in (NOT_AN_IMAGE, NOT_A_MASK, NOT_A_CHAT, NOT_TAGS) else EXCERPT  # for the cause
         excerpt = excerpt if len(excerpt) <= limit else excerpt[: limit - 3] + "..."
         finding = InvalidRowSummary(len(rows), *self._locate(int(rows[0])), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})

@@ -12,7 +12,7 @@ from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_num
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
-from sparkdl.data.tabular.kinds.chat import Chat
+from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
@@ -52,6 +52,7 @@ KINDS: dict[str, type[Kind]] = {
     "text": Text,
     "tagged_text": TaggedText,
     "chat": Chat,
+    "chat_part": ChatPart,
     "image": Image,
     "sparse_vector": SparseVector,
     "tensor": Tensor,
@@ -63,7 +64,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
-    for key in ("format", "markers", "unit", "period", "amounts", "numbers", "head"):
+    for key in ("format", "markers", "unit", "period", "amounts", "numbers", "head", "joined"):
         if key in values and not values[key]:  # earlier releases reject the key
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":

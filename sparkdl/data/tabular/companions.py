@@ -9,7 +9,7 @@ vector has one for each entry that is a number.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -23,31 +23,15 @@ from sparkdl.data.io.quantities import split_affixes
 from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.column_types import Category, Number, SparseVector, Time
-from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn, read_floats
+from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn, UnusedCompanion, read_floats
 from sparkdl.data.tabular.kinds.categories import MANY_VALUES
 from sparkdl.data.tabular.kinds.times import NO_TIME
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input
 
 AFFIX = ":affix"
 MIN_REPEATS = 5  # rows from which a value's own embedding can be learned
 MIN_SHARE = 0.1  # of the rows with a value, which must gain from a companion
 MIN_COUNT = 2  # of the categories of an ambiguous column; a quantity that occurs once would be memorized
-
-
-@dataclass(frozen=True, eq=False)
-class UnusedCompanion(Feature):
-    """A companion that the training rows gave no reason to use. It adds no network input."""
-
-    @property
-    def input_spec(self) -> Input:
-        return Input(self.column.name, (0,))
-
-    def encode(self, stored: Array) -> Array:
-        return np.empty((len(stored), 0))
-
-    def describe(self) -> str:
-        return "not needed"
 
 
 def add_companions(

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Array
 from sparkdl.compiled.precision import Precision
+from sparkdl.data.conventions.chats import HISTORY, SYSTEM_NAMES
 from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping, require_built_in_task
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.kinds.chat import Chat
+from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
@@ -27,7 +28,7 @@ KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for ki
 MODEL_INPUTS = {
     "text": "one column of texts or words, or two for pairs of texts",
     "image": "one column of images",
-    "chat": "one column of prompts or chats",
+    "chat": "prompts or chats",
 }
 
 
@@ -85,12 +86,16 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
         )
     inputs = MODEL_INPUTS[kind.modality]
     unsuited = given.keys() - {field.name for field in fields(kind)}
-    if unsuited or len(spec.features) > (2 if kind is Text and not spec.has_steps else 1):
+    if unsuited or (kind is not Chat and len(spec.features) > (2 if kind is Text and not spec.has_steps else 1)):
         problem = f"model.{min(unsuited)}" if unsuited else f"the features {list(spec.features)}"
         raise ConfigError(
             f"{name!r} reads {inputs}; got {problem}. Remove what does not apply. To combine columns of several kinds, "
             'use the network "tabular" with the model as the encoder of a column.'
         )
+    if kind is Chat:
+        first, *others = sorted(spec.features, key=lambda feature: feature.lower() in (*SYSTEM_NAMES, HISTORY))
+        columns = {first: Chat(**given | {"joined": others}), **dict.fromkeys(others, ChatPart())}
+        return replace(spec, features=tuple(columns), columns=columns)
     declared = (TaggedText if spec.has_steps and kind is Text else kind)(**given)
     return replace(spec, columns=dict.fromkeys(spec.features, declared))
 

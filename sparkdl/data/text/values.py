@@ -54,6 +54,10 @@ class VariableLengthKind(Kind):
     def find_missing(self, stored: Array) -> Array:
         return np.asarray(stored[:, SIZE] == 0)
 
+    def _select_values(self, rows: pa.RecordBatch, name: str) -> pa.Array:
+        """Return the values that the column `name` serializes."""
+        return decode_arrow_encodings(rows.column(name))
+
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         """Convert N > 0 values to byte strings, in place of `read`. Add invalid rows to `problems`."""
         raise NotImplementedError
@@ -113,7 +117,7 @@ def serialize_columns(
         if column.source == "nothing" or not len(batch):
             values = Payloads([b""] * len(batch), [b""] * len(batch))
         else:
-            raw = decode_arrow_encodings(batch.column(column.name))
+            raw = column.kind._select_values(batch, column.name)
             if labels is None:
                 values = column.kind._serialize(column.name, raw, missing, problems)
             else:

@@ -282,6 +282,21 @@ class Feature(ABC):
         return graph.add_input(self.input_spec.shape)
 
 
+@dataclass(frozen=True, eq=False)
+class UnusedCompanion(Feature):
+    """A column without a network input: a companion that the training rows gave no reason to use, or a `ChatPart`."""
+
+    @property
+    def input_spec(self) -> Input:
+        return Input(self.column.name, (0,))
+
+    def encode(self, stored: Array) -> Array:
+        return np.empty((len(stored), 0))
+
+    def describe(self) -> str:
+        return "not needed"
+
+
 def build_type_error(name: str, arrow_type: pa.DataType, expected: str) -> DataError:
     """Build the error for a column whose Arrow type its kind does not support."""
     return DataError(f"column {name!r} has type {arrow_type}, but must hold {expected}. Convert it first.")

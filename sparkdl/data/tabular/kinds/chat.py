@@ -4,27 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.data.conventions.chats import Message, join_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import NOT_A_CHAT, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
-from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
+from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, PretrainedKind
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
 
-if TYPE_CHECKING:
-    from sparkdl.pretrained.chat import Message
-
-ROLES = ("system", "developer", "user", "assistant", "tool")
 NO_TOKENS = np.empty(0, np.int32)
+CHECKED_ROWS = 4  # of each batch, on which the template is checked
 GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed")
 
 
@@ -47,6 +45,7 @@ class Chat(PretrainedKind):
         temperature: 0 generates the likeliest token. A positive value divides the logits, and draws among the 50
             likeliest tokens.
         seed: Seed of those draws.
+        joined: The other features, which a fit sets: a system prompt, a history, or texts that follow the prompt.
     """
 
     tune: Literal["lora"] = "lora"
@@ -56,11 +55,13 @@ class Chat(PretrainedKind):
     max_new_tokens: int = field(default=256, metadata=COUNT)
     temperature: float = 0.0
     seed: int = field(default=0, metadata=NATURAL)
+    joined: tuple[str, ...] = ()
 
     modality = "chat"
     _tuned_dtype = "int32"
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "joined", tuple(self.joined))
         super().__post_init__()
         if not 0 <= self.temperature < np.inf:
             raise InvalidValueError(f"temperature must be finite and at least 0; got {self.temperature}. 0 is greedy.")
@@ -86,6 +87,10 @@ class Chat(PretrainedKind):
         encoder = self.get_encoder()
         return PretrainedFeatureEncoder(column, encoder.revision, list(encoder.in_shape), tokenizer_version=2)
 
+    def _select_values(self, rows: pa.RecordBatch, name: str) -> pa.Array:
+        columns = [decode_arrow_encodings(rows.column(each)) for each in (name, *self.joined)]
+        return pa.StructArray.from_arrays(columns, [name, *self.joined]) if self.joined else columns[0]
+
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         payloads = [ids.tobytes() for ids in self._iter_tokens(name, values, None, problems)]
         return Payloads(payloads, payloads)
@@ -93,7 +98,10 @@ class Chat(PretrainedKind):
     def serialize_examples(
         self, name: str, values: pa.Array, labels: pa.RecordBatch, missing: Markers, problems: InvalidRowCollector
     ) -> Payloads:
-        payloads = [ids.tobytes() for ids in self._iter_tokens(name, values, _read_answers(labels), problems)]
+        answers = _read_answers(labels)
+        payloads = [ids.tobytes() for ids in self._iter_tokens(name, values, answers, problems)]
+        for row in np.flatnonzero(list(map(len, payloads)))[:CHECKED_ROWS]:
+            self.get_encoder().chat_format.check_example(join_chat(values[row].as_py(), answers[row]))
         return Payloads(payloads, payloads)
 
     def count_tokens(self, name: str, rows: pa.RecordBatch, labels: pa.RecordBatch) -> Array:
@@ -102,7 +110,7 @@ class Chat(PretrainedKind):
         :meta private:
         """
         unreported = InvalidRowCollector(len(rows))
-        examples = self._iter_tokens(name, decode_arrow_encodings(rows.column(name)), _read_answers(labels), unreported)
+        examples = self._iter_tokens(name, self._select_values(rows, name), _read_answers(labels), unreported)
         return np.array([(np.count_nonzero(ids < 0), len(ids)) for ids in examples], np.float64).reshape(-1, 2)
 
     def list_last_exchanges(self, rows: pa.RecordBatch, name: str, labels: Sequence[str]) -> list[tuple[str, str]]:
@@ -111,8 +119,8 @@ class Chat(PretrainedKind):
         :meta private:
         """
         exchanges = []
-        values = decode_arrow_encodings(rows.column(name)).to_pylist()
-        for messages in map(_join_chat, values, _read_answers(rows.select(labels))):
+        values = self._select_values(rows, name).to_pylist()
+        for messages in map(join_chat, values, _read_answers(rows.select(labels))):
             last = max(i for i, message in enumerate(messages) if message["role"] == "assistant")
             exchanges.append((messages[last - 1]["content"], messages[last]["content"]))
         return exchanges
@@ -127,9 +135,9 @@ class Chat(PretrainedKind):
             ids = NO_TOKENS
             try:
                 if answers is not None:
-                    ids = encoder.chat_format.encode_example(_join_chat(value, answers[row]))
-                elif value is not None:
-                    ids = np.array(encoder.chat_format.encode_prompt(_read_prompt(value)), np.int32) + 1
+                    ids = encoder.chat_format.encode_example(join_chat(value, answers[row]))
+                elif (value[name] if self.joined else value) is not None:
+                    ids = np.array(encoder.chat_format.encode_prompt(_read_question(value)), np.int32) + 1
             except DataError as e:
                 problems.add(name, NOT_A_CHAT, np.array([row]), str(e).rstrip("."))
             if len(ids) > limit:
@@ -139,36 +147,36 @@ class Chat(PretrainedKind):
             yield ids if len(ids) <= limit else NO_TOKENS
 
 
+@dataclass(frozen=True)
+class ChatPart(Kind):
+    """A further feature of a language model, which the first feature's `Chat` joins with the prompt."""
+
+    def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
+        return TableColumn(name, self, "text", arrow_type=arrow_type)
+
+    def choose_role(self, trained: base.ColumnSource | None) -> base.Role:
+        return "text"
+
+    def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+        return np.zeros(len(values))
+
+    def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return base.UnusedCompanion(column)
+
+    def restore(self, column: TableColumn, state: base.State) -> Feature:
+        return base.UnusedCompanion(column)
+
+
 def holds_messages(arrow_type: pa.DataType) -> bool:
     """Return whether a column has lists of structs or maps, as chats do."""
     is_element = (pa.types.is_struct, pa.types.is_map, pa.types.is_null)
     return is_list(arrow_type) and any(applies(arrow_type.value_type) for applies in is_element)
 
 
-def _read_messages(value: Any, role: str) -> list[Message]:
-    """Return a list of messages as dicts, or a text as one message of `role`. Raise DataError for other values."""
-    if isinstance(value, str):
-        return [{"role": role, "content": value}]
-    if not isinstance(value, list) or not value:
-        raise DataError(f"the {'prompt' if role == 'user' else 'answer'} is missing")
-    messages = [dict(each or {}) for each in value]
-    for message in messages:
-        if message.get("role") not in ROLES or not isinstance(message.get("content"), str):
-            raise DataError(f'a message needs a "role" among {", ".join(ROLES)}, and a string "content"; got {message}')
-        if message.get("tool_calls") or message.get("weight") not in (None, 1):
-            raise DataError(f"a message cannot have tool calls or its own weight; got {message}")
-    return [{key: each[key] for key in each if each[key] is not None} for each in messages]
-
-
-def _read_prompt(value: Any) -> list[Message]:
+def _read_question(value: Any) -> list[Message]:
     """Return the messages that a prediction answers, which exclude a final answer."""
-    messages = _read_messages(value, "user")
-    return _read_messages(messages[:-1], "user") if messages[-1]["role"] == "assistant" else messages
-
-
-def _join_chat(value: Any, answers: list[Any]) -> list[Message]:
-    replies = [message for each in answers for message in _read_messages(each, "assistant")]
-    return _read_messages(value, "user") + replies
+    messages = read_prompt(value)
+    return read_prompt(messages[:-1]) if messages[-1]["role"] == "assistant" else messages
 
 
 def _read_answers(labels: pa.RecordBatch) -> list[list[Any]]:

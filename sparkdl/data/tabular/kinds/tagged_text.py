@@ -1,8 +1,9 @@
-"""The column kind of a tagger with a pretrained model: a list of words, or a text that the tokenizer splits."""
+"""The column kind of a tagger with a pretrained model: a list of words, or a text to split into words."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -10,17 +11,23 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.data.conventions.tagged_words import read_tagged_words, read_words
+from sparkdl.data.conventions.word_rows import are_words
 from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, Text
 from sparkdl.data.text.values import Payloads
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import DataError, InvalidValueError
 from sparkdl.inputs import BAG_ENTRY, Input
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.tokenizer import TokenizedWords
+
+MIN_WORD_ROWS = 20
+WITHOUT_CONTEXT = "holds single words, which are tagged without their context. Join each sentence into one row."
 
 
 @dataclass(frozen=True)
@@ -57,12 +64,26 @@ class TaggedText(Text):
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         return _TaggedTextEncoder(column, **state)
 
-    def split_texts(self, values: pa.Array) -> Iterator[TokenizedWords]:
+    def split_texts(self, values: Iterable[Any]) -> Iterator[TokenizedWords]:
         """Tokenize each string or list of words. A value that is neither has no words."""
-        tokenizer = self.get_tokenizer()
-        return (tokenizer.split_words(value if isinstance(value, str | list) else "") for value in values.to_pylist())
+        return map(self.get_tokenizer().split_words, map(read_words, values))
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
+        texts = values.to_pylist()
+        if len(texts) >= MIN_WORD_ROWS and are_words(texts):
+            problems.truncated[f"column {name!r} {WITHOUT_CONTEXT}"] += len(texts)
+        return self._serialize_words(texts)
+
+    def serialize_examples(
+        self, name: str, values: pa.Array, labels: pa.RecordBatch, missing: Markers, problems: InvalidRowCollector
+    ) -> Payloads:
+        texts = values.to_pylist()
+        for row, label in enumerate(decode_arrow_encodings(labels[0]).to_pylist() if is_text(values.type) else ()):
+            with suppress(DataError):  # reported with the labels
+                texts[row] = read_tagged_words(texts[row], label)[0]
+        return self._serialize_words(texts)
+
+    def _serialize_words(self, values: Iterable[Any]) -> Payloads:
         payloads = []
         for words in self.split_texts(values):
             entries = np.empty(len(words.ids), BAG_ENTRY)

@@ -1,0 +1,116 @@
+"""Chats in the forms of OpenAI, ShareGPT and Alpaca, as lists of messages with "role" and "content"."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from sparkdl.data.conventions.written import parse_written
+from sparkdl.errors import DataError
+
+Message = dict[str, Any]
+
+ROLES = ("system", "developer", "user", "assistant", "tool")
+SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "model", "ai"), "assistant")
+ROLE_KEYS = ("role", "from")
+CONTENT_KEYS = ("content", "value", "parts")
+TOOL_ROLES = ("function", "function_call", "observation")
+# The usual names of columns, in order of precedence.
+CHAT_NAMES = ("messages", "conversations", "conversation")
+PROMPT_NAMES = ("instruction", "question", "query", "prompt", "problem", "input")
+CONTEXT_NAMES = ("input", "context", "passage")
+SYSTEM_NAMES = ("system", "system_prompt", "system_message")
+HISTORY = "history"
+ANSWER_NAMES = ("output", "response", "answer", "completion", "solution", "target")
+
+
+def is_message(value: object) -> bool:
+    """Return whether a value is a dict with a speaker and a content."""
+    return isinstance(value, Mapping) and all(value.keys() & set(keys) for keys in (ROLE_KEYS, CONTENT_KEYS))
+
+
+def parse_chat(text: str) -> list[Message] | None:
+    """Return the messages that a text spells as JSON or Python, or None for any other text."""
+    value = parse_written(text) if re.match(r"\s*\[\s*\{", text) else None
+    return value if isinstance(value, list) and all(map(is_message, value)) else None
+
+
+def read_prompt(value: Any) -> list[Message]:
+    """Return the messages of a text, of a chat, or of a dict with the values of several columns.
+
+    The first column holds the prompt or the chat. The others are a system prompt, a history of (question, answer)
+    pairs, or texts that follow the first question after a blank line.
+
+    Raises:
+        DataError: If the prompt is missing, or a message is invalid.
+    """
+    (_, main), *others = value.items() if isinstance(value, dict) else [("", value)]
+    messages = _read_messages((parse_chat(main) or main) if isinstance(main, str) else main, "user")
+    question = next((message for message in messages if message["role"] == "user"), messages[0])
+    for name, part in others:
+        if name.lower() == HISTORY:
+            start = messages.index(question)
+            messages[start:start] = _read_history(part)
+        elif part is None or not str(part).strip():
+            continue
+        elif name.lower() not in SYSTEM_NAMES:
+            question["content"] = "\n\n".join(filter(None, [question["content"], str(part)]))
+        elif messages[0]["role"] != "system":
+            messages.insert(0, {"role": "system", "content": str(part)})
+    return messages
+
+
+def join_chat(value: Any, answers: list[Any]) -> list[Message]:
+    """Return the messages of a prompt and its answers. Answers that begin by repeating the prompt replace it."""
+    prompt = read_prompt(value)
+    replies = [message for each in answers for message in _read_messages(each, "assistant")]
+    asked, repeated = ([each for each in chat if each["role"] != "system"] for chat in (prompt, replies))
+    if not asked or list(map(_identify, repeated[: len(asked)])) != list(map(_identify, asked)):
+        return prompt + replies
+    return replies if replies[0]["role"] == "system" else prompt + repeated[len(asked) :]
+
+
+def _identify(message: Message) -> tuple[str, str]:
+    return message["role"], message["content"].strip()
+
+
+def _read_history(value: Any) -> list[Message]:
+    pairs = parse_written(value or "[]") if isinstance(value, str) else value or []
+    if not isinstance(pairs, list) or not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in pairs):
+        raise DataError(f"a history must be a list of [question, answer] pairs; got {value!r:.80}")
+    return [each for asked, answer in pairs for each in join_chat(asked, [answer])]
+
+
+def _read_messages(value: Any, role: str) -> list[Message]:
+    """Return a list of messages in the standard form, or a text as one message of `role`."""
+    if isinstance(value, str):
+        return [{"role": role, "content": value}]
+    if not isinstance(value, list) or not value:
+        raise DataError(f"the {'prompt' if role == 'user' else 'answer'} is missing")
+    return [_read_message({key: item for key, item in dict(each or {}).items() if item is not None}) for each in value]
+
+
+def _read_message(given: Message) -> Message:
+    speaker = str(next((given[key] for key in ROLE_KEYS if key in given), "")).lower()
+    role = SPEAKERS.get(speaker, speaker)
+    content = _join_parts(next((given[key] for key in CONTENT_KEYS if key in given), None))
+    has_calls = given.get("tool_calls") or given.get("function_call") or role in TOOL_ROLES
+    if has_calls or given.get("weight") not in (None, 1):
+        raise DataError(f"a message cannot have tool calls or its own weight; got {given}")
+    if role not in ROLES or not isinstance(content, str):
+        raise DataError(f'a message needs a "role" among {", ".join(ROLES)}, and a string "content"; got {given}')
+    others = {key: item for key, item in given.items() if key not in (*ROLE_KEYS, *CONTENT_KEYS)}
+    return {"role": role, "content": content, **others}
+
+
+def _join_parts(content: Any) -> Any:
+    """Return the text of a list of parts, and other content as it is. Spark reads parts beside strings as JSON."""
+    if isinstance(content, str) and re.match(r'\[\{"(type":"text","text|text":".*","type":"text)"', content):
+        content = parse_written(content) or content
+    if not isinstance(content, list):
+        return content
+    texts = [part.get("text") if isinstance(part, Mapping) else part for part in content]
+    if not all(isinstance(text, str) for text in texts):
+        raise DataError("the parts of a message must be text; images, audio and tool calls are not supported")
+    return "".join(texts)

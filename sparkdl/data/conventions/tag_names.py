@@ -1,0 +1,27 @@
+"""The names of numbered tags, which Hugging Face's `datasets` stores in the metadata of Parquet and Arrow data."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+
+import pyarrow as pa
+
+KEY = b"huggingface"
+
+
+def add_tag_names(fields: Iterable[pa.Field], metadata: Mapping[bytes, bytes] | None) -> Iterator[pa.Field]:
+    """Copy a file's metadata to the fields that have tag names, since a reader keeps only that of the fields."""
+    for field in fields:
+        has_names = metadata and read_tag_names(pa.schema([field], metadata), field.name)
+        yield field.with_metadata({KEY: metadata[KEY]}) if metadata and has_names else field
+
+
+def read_tag_names(schema: pa.Schema, name: str) -> tuple[str, ...]:
+    """Return the names of the numbers in a column of lists, if the schema or the column has them."""
+    with suppress(LookupError, TypeError, ValueError):
+        metadata = (schema.metadata or {}) | (schema.field(name).metadata or {})
+        column = json.loads(metadata[KEY])["info"]["features"][name]
+        return tuple(map(str, (column[0] if isinstance(column, list) else column["feature"])["names"]))
+    return ()

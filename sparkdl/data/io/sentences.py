@@ -1,0 +1,128 @@
+"""Text files with one word per line, as in CoNLL. Each sentence becomes one row of lists."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from sparkdl.data.conventions.tagged_words import ENTITY_TAG, are_entity_tags, are_word_tags
+from sparkdl.data.conventions.word_rows import MIN_SENTENCE_WORDS, are_words
+from sparkdl.data.io.decoding import TextFileLayout, TextParserState, count_lines
+from sparkdl.errors import DataError
+
+CONLL_NAME = re.compile(r"(?i).*\.(conll[up]?|iob2?|bio)(\.(gz|bz2|zst))?")
+CONLLU_COLUMNS = ("id", "form", "lemma", "upos", "xpos", "feats", "head", "deprel", "deps", "misc")
+NO_WORD = re.compile(r"-DOCSTART-|# ?[\w.]+ ?= |# id |\d+[-.]\d+(\t[^\t]*){9}$")  # the last: a contraction in CoNLL-U
+HEAD_LINES = 2000
+MOST_LINES = 0.9  # share of the lines that must have the same number of fields
+MAX_SENTENCE_WORDS = 500  # on average
+
+
+class TagRequest(NamedTuple):
+    """The names that a reader's caller expects for the words and the tags, and whether the caller is a tagger."""
+
+    words: str | None = None
+    tags: str | None = None
+    is_tagger: bool = False
+
+
+def request_tags(features: Sequence[str], tags: str | None) -> TagRequest | None:
+    """Return the request of a caller whose label may hold the `tags` of its one feature, if any."""
+    return None if tags is None else TagRequest(next(iter(features), None), tags)
+
+
+def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, path: str) -> TextFileLayout | None:
+    """Return the layout of a file with blank lines between its sentences, or None if its first block is a table."""
+    lines = [line.decode() for line in head.splitlines()[:HEAD_LINES]]
+    filled = [line for line in lines if line.strip(" \t") and not NO_WORD.match(line)]
+    sep = next((each for each in "\t,;" if sum(each in line for line in filled) > MOST_LINES * len(filled)), " ")
+    rows = [_split_line(line, sep) for line in lines if not NO_WORD.match(line)]
+    sentences = sum(bool(row) and not before for before, row in zip([[], *rows], rows, strict=False))
+    rows = [row for row in rows if row]
+    width = max(widths := Counter(map(len, rows)), key=widths.__getitem__, default=0)
+    is_named = CONLL_NAME.fullmatch(path) is not None
+    has_gaps = sentences > 1 and MIN_SENTENCE_WORDS < len(rows) / sentences < MAX_SENTENCE_WORDS
+    if not (has_gaps or is_named) or widths[width] <= MOST_LINES * sum(
+        len(r) == width or r[0][:1] != "#" for r in rows
+    ):
+        return None
+    first, *others = (row for row in rows if len(row) == width)
+    columns = list(zip(*others, strict=True)) or [()] * width
+    is_new = not any(ENTITY_TAG.fullmatch(name) or name in values for name, values in zip(first, columns, strict=True))
+    tagged = [i for i, values in enumerate(columns) if are_word_tags(values)]
+    if is_new and first is rows[0] and (width > 1 or first == [request.words]):
+        spellings = {name.lower(): name for name in request[:2] if isinstance(name, str)}
+        names = [spellings.get(name.strip().lower(), name.strip() or f"_c{i}") for i, name in enumerate(first)]
+        is_requested = request.is_tagger or any(names[i] == request.tags for i in tagged)
+        texts = [values for name, values in zip(names, columns, strict=True) if name == (request.words or name)]
+        if not (is_requested or is_named) or not any(map(are_words, texts)) or len(set(names)) < width:
+            return None
+        header = next(number for number, line in enumerate(lines, 1) if _split_line(line, sep) == first)
+        return replace(layout, word_sep=sep, names=tuple(names), skip_lines=header, splittable=False)
+    if not (is_named or ((tagged or request.is_tagger) and any(map(are_words, columns)))):
+        return None
+    return replace(layout, word_sep=sep, names=_name_columns(columns, tagged, request), splittable=False)
+
+
+def _name_columns(columns: Sequence[Sequence[str]], tagged: Sequence[int], request: TagRequest) -> tuple[str, ...]:
+    """Name the words and the tags in a file without a header, as the caller expects them."""
+    is_numbered = len(columns) > 2 and all(map(str.isdigit, columns[0]))
+    is_conllu = is_numbered and len(columns) == len(CONLLU_COLUMNS)
+    names = list(CONLLU_COLUMNS) if is_conllu else [f"_c{i}" for i in range(len(columns))]
+    words = next((i for i in range(is_numbered, len(columns)) if i not in tagged), 0)
+    # Entities follow the chunks in CoNLL-2003, and precede the nested entities in files that number their words.
+    candidates = [i for i in tagged if are_entity_tags(columns[i])] or tagged or [len(columns) - 1]
+    tags = names.index("upos") if is_conllu else candidates[0 if is_numbered else -1]
+    if request.tags not in names and tags != words:
+        names[tags] = request.tags or ("upos" if is_conllu else "tags")
+    if request.words not in names:
+        names[words] = request.words or "words"
+    return tuple(names)
+
+
+def _split_line(line: str, sep: str) -> list[str]:
+    """Return the fields of a line, and none for a blank line. Between tabs, only a doubled quote is an escape."""
+    if not line.strip(f" \t{sep}"):
+        return []
+    if sep == " ":
+        return re.split("[ \t]+", line.strip(" \t"))
+    if sep == "\t" and not re.search(r'(^|\t)"[^\t]*""[^\t]*"(\t|$)', line):
+        return line.rstrip(" \t").split(sep)
+    return next(csv.reader([line], delimiter=sep))
+
+
+def parse_sentences(
+    blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState
+) -> Iterator[pa.RecordBatch]:
+    """Parse a whole file into batches with one list of strings per column and sentence."""
+    schema = pa.schema(dict.fromkeys(layout.names, pa.list_(pa.string())))
+    width = len(layout.names)
+    sentences: list[list[list[str]]] = [[]]
+
+    def convert(complete: list[list[list[str]]]) -> pa.RecordBatch:
+        columns = [[[fields[i] for fields in words] for words in complete if words] for i in range(width)]
+        return pa.record_batch(columns, schema)
+
+    for block in blocks:
+        for number, line in enumerate(map(bytes.decode, block.splitlines()), state.line):
+            if number <= layout.skip_lines or NO_WORD.match(line):
+                continue
+            if not (fields := _split_line(line, layout.word_sep)):
+                sentences.append([])
+            elif len(fields) == width:
+                sentences[-1].append(fields)
+            elif not line.startswith("#"):
+                raise DataError(
+                    f"{state.path}, line {number}: each line of a file with one word per line must have {width} "
+                    f"fields; got {len(fields)}: {line[:80]!r}. Fix the line."
+                )
+        state.line += count_lines(block)
+        yield convert(sentences[:-1])
+        del sentences[:-1]
+    yield convert(sentences)
