@@ -49,6 +49,18 @@ LAYOUTS = {
     "split first": ("{train,test}/{images/img_#.jpg,gt/gt_#.png}", ("train", None, "test"), "gt/gt_#.png"),
     "role first": ("{images,masks}/{train,val}/#.png", ("images/train", "images/val", None), "#.png"),
 }
+# Name -> the photos, the masks that lie among them, and the classes.
+MASKED_CLASSES = {
+    "busi": ("{benign,no_tumor}/a(#).png", "{benign,no_tumor}/a(#)_mask{,_1}.png", "benign no_tumor"),
+    "radiography": ("{COVID,Non-COVID}/images/#.png", "{COVID,Non-COVID}/masks/#.png", "COVID Non-COVID"),
+    "mvtec": ("{nut,pill}/test/crack/#.png", "{nut,pill}/ground_truth/crack/#_mask.png", "nut pill"),
+    "defects": ("{good,crack}/#.png", "ground_truth/crack/#_mask.png", "good crack"),
+    "one folder of masks": ("cat/c#.jpg dog/d#.jpg", "masks/{c,d}#.png", "cat dog"),
+    "lossy masks": ("{cat,dog}/#.jpg", "{cat,dog}/#_seg.jpg", "cat dog"),
+    "mirrored": ("images/{cat,dog}/#.jpg", "masks/{cat,dog}/#.png", "cat dog"),
+    "partitions": ("label={cat,dog}/#.png", "label={cat,dog}/#_mask.png", "cat dog"),
+    "a class of masks": ("{face,mask}/#.png", "{face,mask}/#_mask.png", "face mask"),
+}
 
 
 def expand(pattern):
@@ -65,6 +77,18 @@ def write_files(folder, patterns):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         is_image = name.lower().endswith((".png", ".jpg", ".jpeg", ".gif"))
         (folder / name).write_bytes(image if is_image else f"Well, this is {name}.".encode())
+    return str(folder)
+
+
+def write_photos_and_masks(folder, photos, masks=""):
+    """Write noise for the `photos`, and a white disk on black for the `masks`. Return the folder as a string."""
+    rng = np.random.default_rng(0)
+    disk = np.uint8(255) * (np.hypot(*np.indices((96, 96)) - 40) < 20)
+    for patterns, is_mask in ((photos, False), (masks, True)):
+        for name in (name for pattern in patterns.split() for name in expand(pattern)):
+            pixels = disk if is_mask else rng.integers(0, 256, (16, 16, 3), np.uint8)
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(encode(pixels, "JPEG" if name.endswith(".jpg") else "PNG"))
     return str(folder)
 
 

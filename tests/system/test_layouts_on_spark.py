@@ -10,7 +10,7 @@ from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
-from tests.support.layouts import LAYOUTS, write_files, write_table
+from tests.support.layouts import LAYOUTS, write_files, write_photos_and_masks, write_table
 
 
 @pytest.fixture
@@ -39,6 +39,19 @@ def test_layouts_at_a_url(spark, tmp_path, mounted, name):
         found = read_files(spark, path, expected_columns=columns[1:]).select(columns).collect()
         texts = [tuple(each if isinstance(each, str) else each.decode() for each in row) for row in found]
         assert sorted(texts) == sorted(tuple(row.values()) for row in rows)
+
+
+@pytest.mark.parametrize("columns", [["label"], []], ids=["labeled", "scored"])
+def test_masks_among_classes_are_left_out(spark, tmp_path, mounted, columns):
+    write_photos_and_masks(tmp_path / "a b", "{cat,dog}/(#).png", "{cat,dog}/(#)_mask.png ground_truth/x#.png")
+    for file in list(tmp_path.rglob("(*")):
+        file.rename(file.with_name(f"photo {file.name}"))
+    expected = sorted((file.read_bytes(), file.parent.name) for file in tmp_path.rglob("*).png"))
+    spec = DataSpec("image", *columns, image="encoded")
+    for path in (f"{tmp_path}/a b", f"{mounted}/a b", f"{tmp_path}/a b/*"):
+        rows = read_files(spark, path, spec=spec).collect()
+        images = [Path(row.image).read_bytes() if isinstance(row.image, str) else row.image for row in rows]
+        assert sorted(zip(images, (row.label for row in rows), strict=True)) == expected
 
 
 def test_tables_and_audio_at_a_url(spark, tmp_path, mounted):

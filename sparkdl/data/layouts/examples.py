@@ -50,7 +50,8 @@ def list_examples(
 ) -> Examples | str:
     """Return the rows of a folder, or the path of the table that has them.
 
-    If the spec or the `expected` columns ask for labels, files without one are left out. Otherwise all are rows.
+    If the spec or the `expected` columns ask for labels, files without one are left out. Otherwise all are rows,
+    except masks.
 
     Raises:
         DataError: If the files cannot be read, or labels are asked for and the folder has none or has splits.
@@ -66,18 +67,20 @@ def list_examples(
     if match is None and wanted != LABEL and (nearby := find_masks_nearby(listing, storage)):
         listing, match = nearby
     if labels:
-        if match is None:
+        if match is None or (match.strength < 0 and info is None and listing.masks):
             raise matching.explain_refusal(listing)
         if match.label is None and len(match.splits) == 1:
             return f"{listing.root}/{match.splits['train']}"
         _refuse_splits(listing, match)
     found = match.labels if match else {}
     has_masks = match is not None and match.label == MASK
-    masks = set(found.values()) if has_masks else set()
-    paths = [path for path in listing.examples if path in found or not labels]
+    masks = set(found.values()) if has_masks else listing.masks
+    paths = [path for path in listing.examples if path in found or not (labels or path in masks)]
     if has_masks:
         start = len(matching.find_wrapper(listing.examples))
-        paths = [path for path in paths if path in found or not (path in masks or names_masks(path[start:]))]
+        paths = [path for path in paths if path in found or not names_masks(path[start:])]
+    elif masks:
+        log.warning("skipping %d segmentation mask(s) in %s, such as %s", len(masks), listing, min(masks))
     rows = {path: found.get(path) for path in paths}
     report_skipped(listing, match if labels else None, set(listing.paths) - rows.keys() - masks)
     if labels and match and (merged := matching.find_merged_folders(match)):

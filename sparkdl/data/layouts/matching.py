@@ -6,30 +6,31 @@ import posixpath
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
 from sparkdl.credentials import redact
+from sparkdl.data.layouts._masks import find_masks
 from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, TEXTS, get_stem
 from sparkdl.data.layouts.named_files import TABLE_NAME, find_named_files
 from sparkdl.data.layouts.words import (
+    NOT_A_CLASS,
     SPLITS,
     find_only_sibling,
     find_split,
+    is_jpeg,
     names_images,
     names_masks,
     names_wearing,
     remove_roles,
 )
+from sparkdl.data.vision.values import load_image_value
 from sparkdl.errors import DataError
 
 LABEL = "label"
 MASK = "mask"
 USED_SPLITS = ("train", "valid", "test")
-NOT_A_CLASS = re.compile(
-    r"(?i)(?!image$)((jpeg|train|val|test)[a-z]*[-_ ]?)?(images?|imgs?)[-_ ]?\d*|.*images.part.?\d+"
-)
 NO_CLASS = "unsup"  # the unlabeled documents of aclImdb
 MAX_TABLES = 16
 ADVICE = (
@@ -49,17 +50,25 @@ class Listing:
         paths: The relative paths of its files, without those of the operating system.
         contents: What most files are, as a key of FILE_NAMES.
         sample_table: Returns the first values of each column of a table file, as strings.
+        read_image: Returns the content of the image file at a path or URL.
     """
 
     root: str
     paths: Sequence[str]
     contents: str
     sample_table: Callable[[str], dict[str, list[str]]]
+    read_image: Callable[[str], bytes] = load_image_value
 
     @cached_property
     def examples(self) -> list[str]:
         """The files that are of the kind of `contents`."""
         return list(filter(FILE_NAMES[self.contents].fullmatch, self.paths))
+
+    @cached_property
+    def masks(self) -> set[str]:
+        """The images that are segmentation masks, and so never examples of a class."""
+        images = self.examples if self.contents == IMAGES else []
+        return find_masks(images, lambda path: self.read_image(f"{self.root}/{path}"))
 
     def __str__(self) -> str:
         return str(redact(self.root))
@@ -140,14 +149,16 @@ class ImagesBesideMasks:
         found = {_cut_after_split(name, wrapper): find_split(name[len(wrapper) :]) for name in sorted(names)}
         splits = _choose_splits(listing, found) if len(set(found.values()) - {None}) > 1 else {}
         description = f"images beside masks ({' with '.join(min(labels.items()))})"
-        return Match(description, self._weigh(folders, labels), MASK, labels, splits)
+        return Match(description, self._weigh(listing, folders, labels), MASK, labels, splits)
 
-    def _weigh(self, folders: Mapping[str, list[str]], labels: Mapping[str, str]) -> int:
+    def _weigh(self, listing: Listing, folders: Mapping[str, list[str]], labels: Mapping[str, str]) -> int:
         """Yield to class folders if the paired folders may be classes, and lack most of the images outside splits."""
         paired = {name for name, paths in folders.items() if not labels.keys().isdisjoint(paths)}
         others = [name for name in folders.keys() - paired if not (names_masks(name) or find_split(name))]
         has_most = sum(len(folders[name]) for name in paired) > sum(len(folders[name]) for name in others)
-        return 2 if has_most or any(map(NOT_A_CLASS.search, paired)) else 0
+        # A folder such as image/ or photos/ may be a class, but not if its files have masks.
+        is_confirmed = not has_most and all(map(names_images, paired)) and listing.masks.issuperset(labels.values())
+        return 2 if has_most or is_confirmed or any(map(NOT_A_CLASS.search, paired)) else 0
 
     def _pair_folders(self, listing: Listing, folders: Mapping[str, list[str]]) -> dict[str, str]:
         masks = list(filter(names_masks, folders))
@@ -160,7 +171,7 @@ class ImagesBesideMasks:
         for image, mask in twins:
             pairs = self._pair(folders[image], folders[mask])
             # JPEG files beside a folder of any other name are a class, as in face/ and face_mask/.
-            is_class = _is_jpeg(folders[mask][0]) and not (names_images(image) or find_split(image))
+            is_class = is_jpeg(folders[mask][0]) and not (names_images(image) or find_split(image))
             if is_class or 2 * len(pairs) <= min(len(folders[image]), len(folders[mask])):
                 continue
             if twice := min(pairs.keys() & labels.keys(), default=None):
@@ -237,6 +248,8 @@ class TableBesideImages:
 def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: bool = True) -> Match | None:
     """Return the strongest match, if there is one. The `label` LABEL rules out masks, and MASK rules out classes.
 
+    Class folders are matched without the masks among them.
+
     Raises:
         DataError: If the files can be read in several ways, or seem to have masks that cannot be paired.
     """
@@ -267,6 +280,9 @@ def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: b
             'image. To use these masks, pass label="mask" or --label mask. To use the other folder, put its files in '
             "their place, under the names of the images."
         )
+    if (matches[0].label if matches else label) == LABEL and listing.masks:
+        photos = [path for path in listing.examples if path not in listing.masks]
+        return ClassFolders().match(replace(listing, paths=photos))
     return matches[0] if matches else None
 
 
@@ -276,7 +292,7 @@ def _find_rival_of_masks(listing: Listing, match: Match) -> str | None:
         return None
     masks = Counter(map(posixpath.dirname, match.labels.values()))
     used = {*masks, *map(posixpath.dirname, match.labels)}
-    sizes = Counter(posixpath.dirname(path) for path in listing.examples if not _is_jpeg(path))
+    sizes = Counter(posixpath.dirname(path) for path in listing.examples if not is_jpeg(path))
     images = Counter(map(posixpath.dirname, listing.examples))
     expected = {(posixpath.dirname(name), images[name]) for name in used - masks.keys()}
     rivals = [name for name in sizes.keys() - used if (posixpath.dirname(name), sizes[name]) in expected]
@@ -292,7 +308,7 @@ def find_mask_among_classes(match: Match) -> str | None:
     for folder, path in {posixpath.dirname(path): path for path in match.labels}.items():
         name = match.labels[path]
         below = f"/{folder}/".partition(f"/{name}/")[2]
-        if FILE_NAMES[IMAGES].fullmatch(path) and not _is_jpeg(path) and names_masks(f"{name}/{below}"):
+        if FILE_NAMES[IMAGES].fullmatch(path) and not is_jpeg(path) and names_masks(f"{name}/{below}"):
             masks[name] = path
     others = [name for name in classes - masks.keys() if not find_split(name)]
     return min(masks.values(), default=None) if len(others) < 2 else None
@@ -302,6 +318,8 @@ def explain_refusal(listing: Listing) -> DataError:
     """Return the error for a folder without a layout, which says what was found and what would work."""
     problem = "without labels" if listing.contents in (IMAGES, TEXTS) else "that sparkdl does not read"
     advice = f"{ADVICE} Object detection is not supported." if listing.contents == IMAGES else ADVICE
+    if listing.masks:
+        advice = f'Masks such as {min(listing.masks)} are not a class. To predict them, pass label="mask". {advice}'
     return DataError(f"{listing} has {listing.contents} {problem}; found {summarize_files(listing.paths)}. {advice}")
 
 
@@ -362,7 +380,3 @@ def _cut_after_split(folder: str, wrapper: str) -> str:
     parts = folder[len(wrapper) :].split("/")
     depth = next((position for position, part in enumerate(parts) if find_split(part)), len(parts))
     return wrapper + "/".join(parts[: depth + 1])
-
-
-def _is_jpeg(path: str) -> bool:
-    return path.lower().endswith((".jpg", ".jpeg"))

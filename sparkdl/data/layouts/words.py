@@ -25,6 +25,9 @@ SPLIT_WORD = re.compile(rf"(?<![a-z])({'|'.join(SPLITS)})(set|data|{MASK}|{IMAGE
 WEARING = re.compile(
     r"(?<![a-z])(with(out)?|no[nt]?|(in)?correct(ly)?|wearing)(?![a-z])|(no|un|with|without|face)mask|masked"
 )
+NOT_A_CLASS = re.compile(
+    r"(?i)(?!image$)((jpeg|train|val|test)[a-z]*[-_ ]?)?(images?|imgs?)[-_ ]?\d*|.*images.part.?\d+"
+)
 
 
 def find_split(path: str) -> str | None:
@@ -36,6 +39,13 @@ def find_split(path: str) -> str | None:
 def names_masks(path: str) -> bool:
     """Return whether a path has a word for masks, as "train_labels" does and the class "with_mask" does not."""
     return bool(MASK_WORD.search(_separate_words(path))) and not names_wearing(path)
+
+
+def list_mask_names(path: str) -> tuple[str, ...]:
+    """Return the folders of a path that have a word for masks, and then such words in the file's name."""
+    *folders, name = _separate_words(path).split("/")
+    named = [f"{folder}/" for folder in folders if MASK_WORD.search(folder)]
+    return (*named, *(word[0] for word in MASK_WORD.finditer(name)))
 
 
 def names_wearing(path: str) -> bool:
@@ -61,6 +71,11 @@ def remove_roles(path: str) -> str:
     """Remove the words for images and masks, so that "train/images" and "masks/train" become equal."""
     words = IMAGE_WORD.sub("", MASK_WORD.sub("", _separate_words(path)))
     return " ".join(re.findall(r"[^\W_]+", words))
+
+
+def is_jpeg(path: str) -> bool:
+    """Return whether a file is named as a JPEG, which masks rarely are."""
+    return path.lower().endswith((".jpg", ".jpeg"))
 
 
 def _separate_words(path: str) -> str:

@@ -76,6 +76,9 @@ def _list_folder(
             return contents.TABLE_HEAD
         return storage.read_bytes(file)[: contents.HEAD_BYTES]
 
+    def read_image(url: str) -> bytes:
+        return bytes(spark.read.format("binaryFile").load(escape_glob(url)).collect()[0].content)
+
     if isinstance(storage, LocalFiles):
         return list_local_folder(path, columns)
     if storage is not None and (location := Location(storage, path)).entries:
@@ -86,7 +89,8 @@ def _list_folder(
         root, paths = _split_root(path, list(map(unquote, source.load(path).inputFiles())))
         paths = [name for name in paths if not contents.is_litter(name)]
     kind = contents.detect_contents(list(filter(contents.may_be_table, paths)), read_head, columns)
-    return None if kind is None else Listing(root, paths, kind, sample_table)
+    read = read_image if storage is None else storage.read_bytes
+    return None if kind is None else Listing(root, paths, kind, sample_table, read)
 
 
 def read_folder(
@@ -122,7 +126,7 @@ def read_folder(
     if not isinstance(examples, Examples):
         return examples
     pattern = path if storage is None else None
-    rows = _join_labels(spark, source.option("recursiveFileLookup", True), pattern, examples, listing.contents)
+    rows = _join_labels(spark, source.option("recursiveFileLookup", True), pattern, examples, listing)
     metadata = {CONTENT_KEY: True} if examples.labels_are_paths else {}
     labels = [F.col(VALUE).alias(examples.label, metadata=metadata)] if examples.label else []
     if is_declared and (examples.feature == "content" or not image_files.list_image_columns(None, info)):
@@ -157,7 +161,7 @@ def resolve_path_columns(rows: DataFrame, table_path: str, spec: DataSpec | None
 
 
 def _join_labels(
-    spark: SparkSession, source: DataFrameReader, pattern: str | None, examples: Examples, kind: str
+    spark: SparkSession, source: DataFrameReader, pattern: str | None, examples: Examples, listing: Listing
 ) -> DataFrame:
     """Load the files of `examples`, with their class or the content of their mask as VALUE."""
 
@@ -168,8 +172,9 @@ def _join_labels(
 
     labels = examples.labels
     rows = load(labels)
-    if kind == contents.IMAGES and not examples.labels_are_paths:
+    if listing.contents == contents.IMAGES and not (examples.labels_are_paths or listing.masks):
         # A constant map by folder needs neither a job nor a join, whose size Spark could not estimate.
+        # It would also label the masks in a folder.
         by_folder = {path[: path.rfind("/") + 1]: label for path, label in labels.items()}
         classes = F.from_json(F.lit(json.dumps(by_folder)), "map<string, string>")
         folder = F.regexp_replace(KEY, "[^/]+$", "")

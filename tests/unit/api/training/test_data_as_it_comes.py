@@ -11,7 +11,7 @@ import sparkdl
 from sparkdl.errors import DataError
 from sparkdl.ml import NeuralNetworkClassifier
 from tests.support.commands import require_success, run_command
-from tests.support.layouts import write_files, write_table
+from tests.support.layouts import write_files, write_photos_and_masks, write_table
 from tests.support.pictures import encode
 from tests.support.spark_processes import ROOT
 
@@ -65,6 +65,19 @@ def test_the_label_decides_between_classes_and_masks(tmp_path):
     for i in range(16):
         write_photo(tmp_path / ("face", "mask")[i % 2] / f"{i // 2}.png", i % 2)
     assert fit(tmp_path, CNN, label="label").classes == ("face", "mask")
+
+
+def test_a_classifier_neither_learns_nor_scores_masks(tmp_path, caplog):
+    path = write_photos_and_masks(tmp_path, "{benign,malignant}/{a,b,c}#.png", "{benign,malignant}/{a,b,c}#_mask.png")
+    model = fit(path, CNN, label="label")
+    assert model.data.train_rows + model.data.valid_rows == 18
+    assert caplog.text.count("segmentation mask(s)") == 1
+    assert len(model.predict(path)) == 18
+    assert len(model.predict(tmp_path / "benign")) == 9
+    scores = model.evaluate(path)
+    for mask in tmp_path.rglob("*_mask.png"):
+        mask.unlink()
+    assert model.evaluate(path)["loss"] == pytest.approx(scores["loss"])
 
 
 def test_a_damaged_test_image_does_not_lose_the_model(pets, caplog):

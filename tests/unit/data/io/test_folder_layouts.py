@@ -13,7 +13,7 @@ from sparkdl.data.layouts import named_files
 from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.data.layouts.named_files import find_named_files
 from sparkdl.errors import DataError
-from tests.support.layouts import LAYOUTS, write_files, write_table
+from tests.support.layouts import LAYOUTS, MASKED_CLASSES, expand, write_files, write_photos_and_masks, write_table
 
 
 def read(path, **arguments):
@@ -104,6 +104,75 @@ def test_only_a_request_for_masks_takes_files_for_masks(tmp_path, pattern):
     path = write_files(tmp_path, pattern)
     assert len(read(path, spec=DataSpec("image", image="encoded"))) == 6
     assert len(read(path, spec=DataSpec("image", "mask", image="encoded"))) == 3
+
+
+@pytest.mark.parametrize("splits", ["", "{train,test}/"])
+@pytest.mark.parametrize("name", MASKED_CLASSES)
+def test_masks_are_not_examples_of_a_class(tmp_path, caplog, name, splits):
+    *patterns, classes = MASKED_CLASSES[name]
+    photos, masks = (" ".join(splits + each for each in pattern.split()) for pattern in patterns)
+    found = describe_folder(write_photos_and_masks(tmp_path, photos, masks), label="label")
+    assert bool(found.test) == bool(splits)
+    rows = read(found.train, expected_columns=["label"])
+    assert sorted(row["label"] for row in rows) == sorted(classes.split() * 3)
+    assert caplog.text.count("segmentation mask(s)") == 1
+    assert "file(s)" not in caplog.text
+    assert read(found.train, spec=DataSpec("image", image="encoded")) == rows
+
+
+@pytest.mark.parametrize("name", ["busi", "radiography"])
+def test_pairs_are_masks_whatever_their_pixels(tmp_path, name):
+    path = write_files(tmp_path, " ".join(MASKED_CLASSES[name][:2]))
+    assert len(read(path, expected_columns=["label"])) == 6
+
+
+@pytest.mark.parametrize(
+    ("photos", "masks", "label"),
+    [
+        ("image/#.png aug/image_{1,2}#.png", "label/#.png aug/mask_{3,4}#.png", "mask"),
+        ("{benign,malignant}/#.png", "{benign,malignant}/#_mask.png", "mask"),
+        ("{cat,dog,bus}/#.png", "cat/#_mask.png", "label"),
+        ("{cat,dog}/#.png", "masks/#.png", "label"),
+    ],
+)
+def test_masks_are_the_labels_or_are_left_out(tmp_path, photos, masks, label):
+    assert describe_folder(write_photos_and_masks(tmp_path, photos, masks)).label == label
+    rows = read(tmp_path, expected_columns=[label])
+    assert {row["image"] for row in rows} == {str(tmp_path / name) for name in expand(photos.split()[0])}
+
+
+@pytest.mark.parametrize("photos", ["image/#.png", "images/#.png", "scans/#.jpg"])
+def test_one_class_beside_masks_is_refused(tmp_path, photos):
+    with pytest.raises(DataError, match=r'label/0.png .*label="mask"'):
+        read(write_photos_and_masks(tmp_path, photos, "label/#.png"), expected_columns=["label"])
+
+
+def test_folders_of_one_photo_and_its_masks_are_not_classes(tmp_path):
+    with pytest.raises(DataError, match="same names"):
+        describe_folder(write_photos_and_masks(tmp_path, "s#/images/s#.png", "s#/masks/{a,b}.png"))
+
+
+@pytest.mark.parametrize(
+    ("photos", "drawings"),
+    [
+        ("{with_mask,without_mask,bare}/#.png", ""),
+        ("face/face_#.png face_mask/face_mask_#.png hat/#.png", ""),
+        ("{photo,label,box}/#.png", ""),
+        ("{ann,bob,eve}/#.jpg", ""),
+        ("", "{mask,cat,dog}/#.png"),
+        ("{cat,dog}/#.png", "sketch/#.png"),
+    ],
+)
+def test_classes_that_resemble_masks_are_kept(tmp_path, photos, drawings):
+    assert describe_folder(write_photos_and_masks(tmp_path, photos, drawings)).label == "label"
+    assert len(read(tmp_path, expected_columns=["label"])) == 9
+
+
+def test_a_damaged_file_does_not_hide_masks(tmp_path):
+    write_photos_and_masks(tmp_path, "{cat,dog}/#.png", "masks/#.png")
+    for name in ("cat", "masks"):
+        (tmp_path / name / "0.png").write_bytes(b"\x89PNG\r\n")
+    assert {row["label"] for row in read(tmp_path, expected_columns=["label"])} == {"cat", "dog"}
 
 
 @pytest.mark.parametrize("name", ["test", "new_photos"])

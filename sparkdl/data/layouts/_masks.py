@@ -1,0 +1,59 @@
+"""Which images of a folder are segmentation masks. Names give the candidates, and pairs or pixels confirm them."""
+
+from __future__ import annotations
+
+import posixpath
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import numpy as np
+
+from sparkdl._images import open_mask
+from sparkdl.data.layouts.words import NOT_A_CLASS, is_jpeg, list_mask_names, remove_roles
+
+SAMPLE_FILES = 5
+MAX_LEVELS = 16  # of a mask
+MIN_CONTRAST = 4  # levels of a photo per level of a mask; among line drawings, few levels prove nothing
+COVERAGE = 0.95  # of the pixels; the rest may be edges that compression or antialiasing has blurred
+
+
+def find_masks(paths: Sequence[str], read: Callable[[str], bytes]) -> set[str]:
+    """Return the files that are named for masks, and either pair with photos or have far fewer pixel values.
+
+    Files with the same words for masks are judged together, so only a few files are read, and none without such words.
+    """
+    groups = defaultdict(list)
+    for path in sorted(paths):
+        groups[list_mask_names(path)].append(path)
+    # The photos have such words too if all lie in "segmentation/" or in "label=cat/" and "label=dog/".
+    fewest = min(map(len, groups), default=0)
+    photos = [path for names in groups if len(names) == fewest for path in groups[names]]
+    candidates = [groups[names] for names in groups if len(names) > fewest]
+    if not candidates:
+        return set()
+    folders = {remove_roles(posixpath.splitext(path)[0]): posixpath.dirname(path) for path in photos}
+    limit = min(MAX_LEVELS, _count_levels(photos, read) / MIN_CONTRAST)
+
+    def has_photo(path: str) -> bool:
+        # Numbered files also pair across classes such as face/ and face_mask/, so those pairs do not count.
+        folder = folders.get(remove_roles(posixpath.splitext(path)[0]), "/")
+        return folder == posixpath.dirname(path) or bool(NOT_A_CLASS.fullmatch(posixpath.basename(folder)))
+
+    def are_masks(group: Sequence[str]) -> bool:
+        # A photo may have further masks, such as 1_mask_1.png, that do not pair.
+        pairs = sum(has_photo(path) for path in group if not is_jpeg(path))
+        return 4 * pairs >= len(group) or _count_levels(group, read) <= limit
+
+    return set().union(*filter(are_masks, candidates))
+
+
+def _count_levels(paths: Sequence[str], read: Callable[[str], bytes]) -> float:
+    """Return how many values cover nearly all pixels of a file, as the median of a sample. Infinite if none opens."""
+    levels = []
+    for path in paths[:: 1 + len(paths) // (SAMPLE_FILES + 1)]:
+        with suppress(OSError, ValueError):  # reading the rows reports it
+            image, _ = open_mask(read(path))
+            _, counts = np.unique(image.resize((64, 64), resample=0), return_counts=True)  # 0 is NEAREST
+            levels.append(1 + np.count_nonzero(np.sort(counts)[::-1].cumsum() < COVERAGE * counts.sum()))
+    return float(np.median(levels)) if levels else np.inf
