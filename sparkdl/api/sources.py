@@ -28,6 +28,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.label_formats import get_label_format
+from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries, record_ml_attributes
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.memory_limit import name_memory_limit
@@ -173,6 +174,7 @@ def materialize_shards(
     backend = create_backend(data, workers, master)
     source = _open_source(data, valid, spec, info=info, labels=labels, preprocess=preprocess)
     ranks = placement(workers or source.count_slots())
+    spec = get_label_kind(spec).add_names(spec, labels, source.read_schema)
     spec = spec if infer is None else infer(spec, source)
     spec = spec if refine is None else refine(spec, source.detect_column_kinds)
     shares_cores = len(ranks.parts) > 1 and not is_spark_frame(data)  # BLAS threads would compete with the workers

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntEnum
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -158,7 +159,7 @@ def look_like_tag_lists(labels: Collection[str]) -> bool:
 
 def measure_multi_hot(labels: Iterable[Any]) -> int:
     """Return the one length of lists that hold only zeros and ones, which may be written as text, or else 0."""
-    lists = [split_tags(label, ", ") if isinstance(label, str) and label[:1] == "[" else label for label in labels]
+    lists: list[Any] = [split_tags(x, ", ") if isinstance(x, str) and x.startswith("[") else x for x in labels]
     if not all(isinstance(items, list) and {*map(str, items)} <= ZEROS_AND_ONES for items in lists):
         return 0
     lengths = set(map(len, lists))

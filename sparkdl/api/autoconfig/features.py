@@ -244,7 +244,8 @@ def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given:
     order is lost, and the model tells the texts apart.
     """
     names = [column.name for column in columns if is_text(column.type)]
-    if given.features or len(names) < 2 or not (given.modality == "text" or given.task == "text_pairs"):
+    reads_texts = given.modality == "text" or "text" in getattr(given.unlabeled_task, "feature_kinds", ())
+    if given.features or len(names) < 2 or not reads_texts:
         return columns
     order = [*given.resumed_features, *written, *(column.name for column in columns)]
     is_lost = not (given.resumed_features or written) and names == sorted(names)

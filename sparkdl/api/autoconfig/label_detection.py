@@ -128,9 +128,8 @@ def _read_texts_and_labels(data: Any, spec: DataSpec, given: Selection) -> pa.Ta
 
 def _holds_multi_hot(labels: pa.ChunkedArray, name: str, given: Selection) -> bool:
     """Return whether a pretrained model gets lists of 0 and 1. Other networks have always read them otherwise."""
-    is_multi_hot = not is_number(labels.type) and measure_multi_hot(labels.drop_null().to_pylist()) > 1 + is_text(
-        labels.type
-    )
+    width = measure_multi_hot(labels.drop_null().to_pylist())
+    is_multi_hot = width > (2 if is_text(labels.type) else 1)  # "[0, 1]" may list two tags
     if is_multi_hot and not given.modality:
         log.warning('column %r holds lists of 0 and 1. For a probability per position, set the task "multilabel"', name)
     return is_multi_hot and bool(given.modality)

@@ -39,7 +39,7 @@ class Selection(NamedTuple):
         reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
         modality: What the network reads if it is a pretrained model: "text", "image" or "chat".
         tagged: The column of lists whose steps the label classifies, if any.
-        reads_label_lists: Whether a PyTorch module, the loss, `data.tags` or a checkpoint decides what a list of labels means.
+        reads_label_lists: Whether a module, the loss, `data.tags` or a checkpoint decides what a list of labels means.
         trusts_guesses: Whether the checks for look-alikes are skipped, as in the runs of release 0.7.0.
         has_row_labels: Whether the user has named the task "classification", so that a string is one class.
         resumed_features: The features of the checkpoint to resume, in their order.

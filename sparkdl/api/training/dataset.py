@@ -295,8 +295,7 @@ def open_examples(
     shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known, hints)
     if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
         shaped = IMAGE_RULES["cropping"](shaped, start.known)
-    if labels is None or labels.type is str:
-        shaped = get_label_kind(shaped).add_names(shaped, source.read_schema)
+    shaped = get_label_kind(shaped).add_names(shaped, labels, source.read_schema)
     inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, hints)
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)

@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array, Shape
 from sparkdl.apps.tagging.sentences import join_word_rows
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.conventions.tagged_words import read_words
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import measure_lists
@@ -148,7 +149,11 @@ class StepDecoder(Decoder):
         return columns
 
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
-        is_raw_text = self._text_kind is not None and self.rows is not None and not is_list(self.rows.type)
+        is_raw_text = False
+        if self._text_kind is not None and self.rows is not None and not is_list(self.rows.type):
+            is_raw_text = not all(
+                isinstance(read_words(text), list) for text in self.rows.drop_null().to_pylist() or [""]
+            )
         return np.fromiter(self._iter_spans(y) if is_raw_text else self._iter_tags(y), object, len(y))
 
     def _iter_tags(self, y: Array) -> Iterator[list[Any]]:

@@ -64,7 +64,7 @@ def read_tags(label: Any) -> Any:
 
 def read_spans(label: Any) -> list[Span] | None:
     """Return the entities of a list of [start, end, type] or of dicts, which may be under the key "entities"."""
-    entities = label.get("entities") if isinstance(label, Mapping) else label
+    entities: Any = label.get("entities") if isinstance(label, Mapping) else label
     with suppress(TypeError, ValueError, LookupError):
         return list(map(_read_span, entities))
     return None
@@ -77,7 +77,7 @@ def _read_span(entity: Any) -> Span:
             raise ValueError(kind)
         return Span(int(start), int(end), str(kind))
     given = {key: value for key, value in dict(entity).items() if value is not None}
-    start, end, kind = ([given[key] for key in keys if key in given][0] for keys in (START_KEYS, END_KEYS, TYPE_KEYS))
+    start, end, kind = (given[min(given.keys() & keys, key=keys.index)] for keys in (START_KEYS, END_KEYS, TYPE_KEYS))
     return Span(int(start), int(end), str(kind[0] if isinstance(kind, list) else kind), given.get("text"))
 
 

@@ -163,12 +163,8 @@ class TypeInference:
             return ColumnTypeCandidates()
         if not pa.types.is_string(column.type):
             fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
-            return ColumnTypeCandidates(
-                {}
-                if role == "text" or (role == "verbatim" and name == self.label)
-                else dict.fromkeys(fitting, column.type),
-                all_quoted=False,
-            )
+            is_string = role == "text" or (role == "verbatim" and name == self.label)
+            return ColumnTypeCandidates({} if is_string else dict.fromkeys(fitting, column.type), all_quoted=False)
         allowed = self._list_candidate_value_formats(role)
         numbers = _try_parse_plain_numbers(column) if PLAIN in allowed else None
         if numbers is None:

@@ -53,9 +53,8 @@ class JsonParser:
                 check_record_size(len(document), self._state)
             rows = self._parse_json_rows(document, 0)
             if rows and not ARRAY.match(document):
-                rows = self._unwrap_rows(
-                    rows[0], is_one_row=self._options.multiline or not count_lines(document.strip())
-                )
+                is_one_row = self._options.multiline or not count_lines(document.strip())
+                rows = self._unwrap_rows(rows[0], is_one_row)
             for batch in self._rows_to_arrow_batches(rows):
                 self._reject_column_oriented_json(batch)
                 yield batch

@@ -48,9 +48,8 @@ def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, p
     width = max(widths := Counter(map(len, rows)), key=widths.__getitem__, default=0)
     is_named = CONLL_NAME.fullmatch(path) is not None
     has_gaps = sentences > 1 and MIN_SENTENCE_WORDS < len(rows) / sentences < MAX_SENTENCE_WORDS
-    if not (has_gaps or is_named) or widths[width] <= MOST_LINES * sum(
-        len(r) == width or r[0][:1] != "#" for r in rows
-    ):
+    uncommented = sum(len(row) == width or not row[0].startswith("#") for row in rows)
+    if not (has_gaps or is_named) or widths[width] <= MOST_LINES * uncommented:
         return None
     first, *others = (row for row in rows if len(row) == width)
     columns = list(zip(*others, strict=True)) or [()] * width

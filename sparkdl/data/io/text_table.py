@@ -123,11 +123,8 @@ class CsvJsonReader:
         roles |= dict.fromkeys(
             [*text_columns, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text"
         )
-        self.text_columns = tuple(
-            name
-            for name, role in roles.items()
-            if role == "text" or (role == "verbatim" and spec and name == spec.label)
-        )
+        answers = () if spec is None or get_label_kind(spec).choose_role(spec) != "verbatim" else spec.label_columns
+        self.text_columns = tuple(name for name, role in roles.items() if role == "text" or name in answers)
         self._expected = tuple(dict.fromkeys((*roles, *(columns or ()), *expected_columns)))
         self._tag_request = _tags or (None if self._expected else TagRequest())
         if spec is not None:
@@ -137,10 +134,8 @@ class CsvJsonReader:
         self._timestamps = set() if encoder is None else {c.name for c in encoder.columns if c.source == "time"}
         self.inference = TypeInference(self.options, roles)
         if spec is not None:
-            is_name = get_label_kind(spec).choose_role(spec) != "verbatim"
-            self.inference = TypeInference(
-                self.options, roles, "unused", spec.label_name or None, spec.missing, is_name
-            )
+            label = spec.label_name or None
+            self.inference = TypeInference(self.options, roles, "unused", label, spec.missing, not answers)
 
     def scan_column_types(self, split: FileSplit, layout: TextFileLayout | None) -> SchemaScanResult:
         """Validate part of a text file, and find the number, date and boolean formats that match each column.
@@ -228,9 +223,8 @@ class CsvJsonReader:
         if layout.word_sep:
             return parse_sentences(blocks, layout, state)
         if self.format != "csv":
-            return map(
-                self._respell_keys, JsonParser(layout, self.options, state, self._expected).parse(blocks, at_start)
-            )
+            parser = JsonParser(layout, self.options, state, self._expected)
+            return map(self._respell_keys, parser.parse(blocks, at_start))
         batches = CsvParser(layout, self.options, state).parse(blocks, at_start)
         if layout.sentence_column:
             return group_words(batches, layout.sentence_column, sorted({*layout.names} - {layout.sentence_column}))

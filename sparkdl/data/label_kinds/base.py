@@ -85,7 +85,7 @@ class LabelKind(ABC):
         """Return the columns to fill if a file with one word per line is to be read by sentences."""
         return None
 
-    def add_names(self, spec: DataSpec, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
+    def add_names(self, spec: DataSpec, known: LabelMap | None, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
         """Add the names of numbered classes from the metadata that `read_schema` finds for a column."""
         return spec
 

@@ -56,10 +56,13 @@ class Steps(Positions):
     def request_sentences(self, spec: DataSpec) -> TagRequest | None:
         return TagRequest(spec.features[0], spec.label_name or None, is_tagger=True)
 
-    def add_names(self, spec: DataSpec, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
-        """Only entities need names. Other numbered tags are predicted as they are."""
-        names = () if spec.tag_names else read_tag_names(read_schema(spec.label_name), spec.label_name)
-        return replace(spec, tag_names=names) if are_entity_tags(names) else spec
+    def add_names(self, spec: DataSpec, known: LabelMap | None, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
+        """Only entities need names, and a model of numbered tags keeps its numbers. Each file has its own order."""
+        if known is not None and known.type is not str:
+            return spec
+        names = read_tag_names(read_schema(spec.label_name), spec.label_name)
+        is_usable = {*names} == {*spec.tag_names} or (not spec.tag_names and (known or are_entity_tags(names)))
+        return replace(spec, tag_names=names) if is_usable else spec
 
     def choose_storage(self, spec: DataSpec, schema: pa.Schema) -> StorageField:
         names = spec.label_columns

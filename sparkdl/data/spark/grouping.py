@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 
 from pyspark.sql import DataFrame
+from pyspark.sql import types as T
 
+from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.parallelism import read_default_parallelism
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.spark_settings import read_setting
+from sparkdl.versions import to_arrow
 
 SPLIT_WORK = ROW_GROUP_BYTES // TASK_FILE_BYTES  # in one of the splits in which Spark reads large files
 
@@ -25,6 +31,19 @@ def gather_groups(df: DataFrame, keys: Sequence[str]) -> DataFrame:
     limit = _read_shuffle_partitions(df)
     tasks = _count_useful_tasks(df, limit) if limit else 0
     return df.repartition(tasks, *keys) if tasks > limit else df.repartition(*keys)
+
+
+def join_sentences(df: DataFrame, columns: Sequence[str], listed: Sequence[str]) -> DataFrame:
+    """Join the rows of each sentence into lists, if the first of the `listed` columns has one word per row.
+
+    One task joins all rows, because a sentence may continue in the next partition.
+    """
+    rows = df.select(*(quote_column(name).alias(name) for name in columns))
+    sentence = find_sentence_column(to_arrow(rows.limit(SAMPLE_ROWS)), listed[0])
+    if sentence is None:
+        return df
+    fields = [T.StructField(f.name, T.ArrayType(f.dataType) if f.name in listed else f.dataType) for f in rows.schema]
+    return rows.coalesce(1).mapInArrow(partial(group_words, sentence=sentence, listed=listed), T.StructType(fields))
 
 
 def _read_shuffle_partitions(df: DataFrame) -> int:

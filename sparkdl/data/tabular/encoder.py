@@ -18,10 +18,10 @@ from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind, has_same_encoding
 from sparkdl.data.tabular.columns import align_column_types, build_record_dtype
-from sparkdl.data.tabular.companions import MIN_COUNT, UnusedCompanion, find_origin, fit_companion
+from sparkdl.data.tabular.companions import MIN_COUNT, find_origin, fit_companion
 from sparkdl.data.tabular.features import feature_from_json, feature_to_json
 from sparkdl.data.tabular.frequencies import Frequencies, summarize_frequencies
-from sparkdl.data.tabular.kinds.base import Feature, TableColumn
+from sparkdl.data.tabular.kinds.base import Feature, TableColumn, UnusedCompanion
 from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.long_values import check_vocabulary_bytes

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from typing import Any, get_args
 
 from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
-from sparkdl.data.tabular.companions import UnusedCompanion
-from sparkdl.data.tabular.kinds.base import ColumnSource, Feature, TableColumn
+from sparkdl.data.tabular.kinds.base import ColumnSource, Feature, TableColumn, UnusedCompanion
 from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
 from sparkdl.data.tabular.kinds.numeric import NumberFeatureEncoder, SequenceFeatureEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
