@@ -19,6 +19,7 @@ LABEL_SETTINGS = (
     "label_unit",
     "tags",
     "spaced_tags",
+    "tag_names",
     "missing",
     "weight",
     "target",

@@ -40,6 +40,7 @@ COLORS = ("red", "green", "blue", "yellow", "black", "white")
 DAYS = [date(2024, 1, 1) + timedelta(i) for i in range(60)]
 PRICES = [round(4.5 * 1.02**i, 2) for i in range(ROWS)]
 BIO = ("O", "B-THING", "I-THING", "O", "O")
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 TOKENS = lists(even)
 RECORDINGS = lists(lambda rng, n: rng.normal(size=(n, 3)))
 
@@ -68,6 +69,36 @@ def spell(pattern, values):
 
 def arrays(*shape):
     return lambda rng: rng.normal(size=(ROWS, *shape)).tolist()
+
+
+def rewrite(make, convert):
+    """Describe the same table after a function has changed its pandas frame."""
+
+    def make_converted(rng):
+        rows, options = make(rng)
+        return convert(pd.DataFrame(rows.to_pydict())), options
+
+    return make_converted
+
+
+def as_text(rows):
+    return rows.map(str)
+
+
+def as_word_rows(rows):
+    return rows.explode(["x", "y"]).reset_index(names="sentence_id")
+
+
+def texts(rng):
+    return list(map(" ".join, sentences(rng)))
+
+
+def repeated_texts(rng):
+    return texts(rng)[:4] * (ROWS // 4)
+
+
+def zeros_and_ones(rng, **_):
+    return rng.integers(0, 2, (ROWS, 4)).tolist()
 
 
 def frame(**columns):
@@ -335,6 +366,10 @@ TASKS = {
                 lambda rng, x: [["up" if step[0] > 0 else "down" for step in row] for row in x], x=RECORDINGS
             ),
             "departments on request": table(departments, options={"task": "tagging"}, x=baskets()),
+            "lists as text": rewrite(table(tag_words(BIO), x=sentences), as_text),
+            "lists between spaces": rewrite(table(tag_words(BIO), x=sentences), lambda rows: rows.map(" ".join)),
+            "offsets": table(lambda rng, x: [f'[[0, {text.index(" ")}, "A"]]' for text in x], x=texts),
+            "word rows for a pretrained model": rewrite(table(tag_words(BIO), ENCODER, x=sentences), as_word_rows),
         },
         leaves={
             "departments": table(departments, x=baskets()),
@@ -357,7 +392,20 @@ TASKS = {
             "a loss for tags": table(tag_words(BIO), options={"loss": "binary_cross_entropy"}, x=sentences),
             "listed tags": table(tag_words(BIO), options={"spec": {"tags": ["B-THING", "O"]}}, x=sentences),
             "a network for tables": table(tag_words(BIO), "list_gru", x=sentences),
+            "baskets as text": rewrite(table(departments, x=baskets()), as_text),
+            "word rows in a table": rewrite(table(tag_words(BIO), x=sentences), as_word_rows),
+            "ranges as text": table(draw(["[0, 10, 2]", "[5, 20, 3]"]), x=texts),
         },
+    ),
+    "multi-hot lists": Rule(
+        r"^multilabel",
+        takes={"as text": rewrite(table(zeros_and_ones, ENCODER, x=texts), as_text)},
+        leaves={"in a table": table(zeros_and_ones, x=noise)},
+    ),
+    "pairs of texts": Rule(
+        r": Text; \w+: Text",
+        takes={"a repeated query": table(net=ENCODER, query=repeated_texts, passage=texts)},
+        leaves={"a repeated product": table(net=ENCODER, product=repeated_texts, review=texts)},
     ),
     "masks": Rule(
         r"^segmentation",

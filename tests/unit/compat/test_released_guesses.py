@@ -46,6 +46,8 @@ DECLARED = {
         "tagging: states of a signal": "a set of tags does not say which step has which",
         "tagging: states of rounded measurements": "a set of tags does not say which step has which",
         "tagging: rare events": "a set of tags does not say which step has which",
+        "tagging: lists *": "the tags of a whole row were its classes",
+        "tagging: offsets": "the offsets of a whole row were one class",
         "splits: of masks": "images and masks were two classes",
         "images beside masks: folders": "images and masks were two classes",
     },
@@ -69,6 +71,11 @@ DECLARED = {
         "tagging: departments of *": "the set of departments became a tagger",
         "tagging: items by department": "the set of departments became a tagger",
         "tagging: ratings of five items": "a regression became a tagger",
+        "tagging: lists *": "the tags of a whole row were its classes",
+        "tagging: offsets": "the offsets of a whole row were one class",
+        "tagging: word rows for a pretrained model": "each word was classified without its sentence",
+        "multi-hot lists: as text": "each combination was a class",
+        "pairs of texts: a repeated query": "half of the pair was left out",
     },
 }
 describe_choices = cache(choices.describe_choices)
