@@ -52,7 +52,7 @@ def build_chat_format(definition: str, configs: Mapping[str, Any]) -> ChatFormat
 
 
 def _add_listed_tokens(definition: str, options: Mapping[str, Any]) -> str:
-    """Return a tokenizer.json with the added tokens that only tokenizer_config.json lists, as transformers adds them."""
+    """Return a tokenizer.json with the added tokens that only tokenizer_config.json lists, as in transformers."""
     known = {token.content for token in load_tokenizer(definition).get_added_tokens_decoder().values()}
     listed = sorted(options.get("added_tokens_decoder", {}).items(), key=lambda item: int(item[0]))
     missing = [token for _, token in listed if token["content"] not in known]

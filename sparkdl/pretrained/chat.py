@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
@@ -19,7 +20,9 @@ from sparkdl.pretrained._extra import import_optional_module
 from sparkdl.pretrained.tokenizer import CACHED_TOKENIZERS, SharedDefinition
 
 MARK = "\ue000answer\ue000"  # of private-use characters, which no chat contains
+QUESTION = "\ue000question\ue000"
 MARKUP = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]")  # such as <|im_start|> or [INST]
+CONTEXT_CHARS = 100  # before a text, which may affect its tokens
 MIN_JINJA = (3, 1, 6)
 Message = Mapping[str, str]  # with the keys "role" and "content"
 
@@ -47,39 +50,53 @@ class ChatFormat(SharedDefinition):
     def encode_example(self, messages: Sequence[Message]) -> Array:
         """Return the input of `TextDecoder`, in which each answer and the token that ends it are marked.
 
-        The tokens before the last answer are those of `encode_prompt`. The messages after that answer are left out.
+        The last answer continues the prompt of `encode_prompt`, and the messages after it are left out. Each answer
+        starts a new token, as it does in generation.
         """
-        *earlier, last = _find_answers(messages)
-        prompt = self._write_prompt(messages[:last]) if last else self._split_at(messages[:1], 0)[0]
-        encoding = load_tokenizer(self.definition).encode(prompt, add_special_tokens=False)
-        ids = np.array(encoding.ids, np.int32) + 1
-        starts, ends = np.array(encoding.offsets).reshape(-1, 2).T
-        for start, end in self._locate_answers(prompt, messages[:last], earlier):
-            ids[(ends > start) & (starts < end) & (ids > 0)] *= -1
-        answer = self._encode_after(prompt, encoding.ids, self._write_answer(messages[: last + 1]))
-        return np.concatenate([ids, -np.array(answer, np.int32) - 1])
+        ids = list[int]()
+        text = ""
+        for sign, part in zip(itertools.cycle((1, -1)), self._write_example(messages)):
+            ids += [sign * (token + 1) for token in self._encode_after(text[-CONTEXT_CHARS:], part)]
+            text += part
+        return np.array(ids, np.int32)
 
     def check_example(self, messages: Sequence[Message]) -> None:
-        """Raise DataError unless the loss covers the tokens that continue the chat's prompt in generation."""
+        """Raise DataError unless the loss covers only answers, of which the last continues its prompt in generation."""
         last = _find_answers(messages)[-1]
         if not last:
             return
-        prompt = self.encode_prompt(messages[:last])
         ids = self.encode_example(messages)
-        is_continued = (abs(ids[: len(prompt)]) - 1).tolist() == prompt and (ids[len(prompt) :] < 0).all()
-        is_asked = (
-            messages[last - 1]["role"] != "user" or self._split_at(messages[:last], last - 1, awaits_answer=True)[1]
-        )
-        if not (is_continued and is_asked):
-            fault = "writes another prompt each time" if is_asked else "leaves out the question"
-            raise DataError(
-                f"The chat template must give training and generation the same prompt, but {fault}. Correct the "
-                "model's chat_template, or choose another model."
-            )
+        trained = abs(ids[: np.flatnonzero(ids > 0).max(initial=-1) + 1]) - 1
+        probe = [{**each, "content": QUESTION} if each["role"] == "user" else each for each in messages]
+        parts = self._write_example(probe)
+        if QUESTION in "".join(parts[1::2]):
+            fault = "a question would be learned as part of an answer"
+        elif self.decode(trained.tolist()) != self.decode(self.encode_prompt(messages[:last])):
+            fault = "training and generation would read different prompts"
+        elif messages[last - 1]["role"] == "user" and QUESTION not in parts[-2]:
+            fault = "it leaves out the question"
+        else:
+            return
+        raise DataError(f"The model's chat template cannot be trained: {fault}. Correct it, or choose another model.")
 
     def decode(self, ids: Sequence[int], *, keeps_special: bool = False) -> str:
         """Return the text of generated tokens, by default without the special ones."""
         return str(load_tokenizer(self.definition).decode(ids, skip_special_tokens=not keeps_special))
+
+    def _write_example(self, messages: Sequence[Message]) -> list[str]:
+        """Return the text of an example in parts, which alternate between context and an answer to learn."""
+        *earlier, last = _find_answers(messages)
+        prompt = self._write_prompt(messages[:last]) if last else self._split_at(messages[:1], 0)[0]
+        bounds = [0]
+        for i in earlier:
+            before, mark, _ = self._split_at(messages[:last], i, awaits_answer=True)
+            own = self._render(messages[:i], awaits_answer=True) if i else before
+            # A template may write an earlier turn differently from its prompt. A space then belongs to the answer.
+            start = _count_common(prompt, own if before.startswith(own) else before.rstrip(" "))
+            if mark and start >= bounds[-1]:
+                bounds += [start, self._find_end(prompt, start, messages[i]["content"].strip())]
+        parts = [prompt[start:end] for start, end in itertools.pairwise([*bounds, len(prompt)])]
+        return [*parts, self._write_answer(messages[: last + 1])]
 
     def _write_prompt(self, messages: Sequence[Message]) -> str:
         """Render a chat up to its next answer. A prompt that already has the template's markup is only completed."""
@@ -98,27 +115,19 @@ class ChatFormat(SharedDefinition):
         A template may end a prompt with markup that it omits from a whole chat, such as <think>, or shorten the
         answer. The answer then follows the prompt as it is, without repeating that markup.
         """
-        answer = messages[-1]["content"]
-        before, mark, after = self._split_at(messages, len(messages) - 1)
-        prompt = self._render(messages[:-1], awaits_answer=True) if messages[1:] else before
-        whole = self._render(messages, awaits_answer=False)
-        text = whole[len(prompt) :]
-        if mark and not (whole.startswith(prompt) and answer.strip() in text):
-            opened = prompt[len(os.path.commonprefix([prompt, before])) :]
+        last = len(messages) - 1
+        answer = messages[last]["content"]
+        before, mark, after = self._split_at(messages, last)
+        # Only the text after the question is compared, because Mistral drops the system prompt from a whole chat.
+        opening = self._split_at(messages[:last], last - 1, awaits_answer=True)[2] if last else before
+        turn = self._split_at(messages, last - 1)[2] if last else self._render(messages, awaits_answer=False)
+        text = turn[len(opening) :]
+        if not (turn.startswith(opening) and answer.strip() in text):
+            prompt = self._render(messages[:last], awaits_answer=True) if last else before
+            opened = prompt[_count_common(prompt, before) :]
             answer = answer.removeprefix(opened if answer.startswith(opened) else opened.strip())
-            text = answer + after
-        return text[: self._find_end(text, 0, answer.strip()) if mark else self._refuse_answer(answer)]
-
-    def _locate_answers(
-        self, prompt: str, messages: Sequence[Message], indices: Sequence[int]
-    ) -> Iterator[tuple[int, int]]:
-        """Yield the range of the characters of each earlier answer in the prompt for `messages`."""
-        for i in indices:
-            before, mark, _ = self._split_at(messages, i, awaits_answer=True)
-            own = self._render(messages[:i], awaits_answer=True) if i else before
-            start = len(own if before.startswith(own) else before)
-            if mark:
-                yield start, self._find_end(prompt, start, messages[i]["content"].strip())
+            text = answer + after if mark else ""
+        return text[: self._find_end(text, 0, answer.strip())]
 
     def _split_at(
         self, messages: Sequence[Message], index: int, *, awaits_answer: bool = False
@@ -133,24 +142,24 @@ class ChatFormat(SharedDefinition):
         stops = filter(None, map(load_tokenizer(self.definition).id_to_token, self.stops))
         after = start if first < 0 else first + len(answer)
         ends = [at + len(stop) for stop in stops if (at := text.find(stop, max(start, first, after - len(stop)))) >= 0]
-        return min(ends) if ends else self._refuse_answer(answer)
+        if not ends:
+            raise DataError(
+                f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
+                "Choose an instruction-tuned model."
+            )
+        return min(ends)
 
-    def _refuse_answer(self, answer: str) -> NoReturn:
-        raise DataError(
-            f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
-            "Choose an instruction-tuned model."
-        )
+    def _encode_after(self, context: str, text: str) -> list[int]:
+        """Return the tokens of a text that follows `context`. Some tokenizers put a space before a text on its own.
 
-    def _encode_after(self, prompt: str, prompt_ids: list[int], answer: str) -> list[int]:
-        """Return the tokens of an answer within its chat, in which some tokenizers put no space before the answer.
-
-        If the answer would merge with the prompt's last token, the answer starts a new token, as in generation.
+        A text that would merge with the last token of its context starts a new token.
         """
-        for context, known in ((prompt, prompt_ids), ("\n", self._encode("\n"))):
-            ids = self._encode(context + answer)
+        for before in (context, "\n"):
+            known = self._encode(before)
+            ids = self._encode(before + text)
             if ids[: len(known)] == known:
                 return ids[len(known) :]
-        return self._encode(answer)
+        return self._encode(text)
 
     def _encode(self, text: str) -> list[int]:
         return list(load_tokenizer(self.definition).encode(text, add_special_tokens=False).ids)
@@ -163,6 +172,10 @@ class ChatFormat(SharedDefinition):
             return str(_compile_template(self.template).render(messages=list(messages), **options))
         except (jinja2.TemplateError, TypeError, ArithmeticError) as e:
             raise DataError(f"The model's chat template fails on a chat ({type(e).__name__}: {e}).") from e
+
+
+def _count_common(first: str, second: str) -> int:
+    return len(os.path.commonprefix([first, second]))  # noqa: RUF071
 
 
 def _find_answers(messages: Sequence[Message]) -> list[int]:
