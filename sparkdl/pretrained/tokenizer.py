@@ -18,8 +18,10 @@ CACHED_TOKENIZERS = 16  # a process that alternates between more parses one for 
 MAX_CHARS_PER_TOKEN = 100  # longer text is cut before it is tokenized, which bounds the time per row
 PUNCTUATION = r"\p{P}!-/:-@\[-`{-~"  # with all symbols of ASCII, as in BERT
 UNSPACED = r"\p{Han}\p{Hiragana}\p{Katakana}\x{30fc}\p{Thai}\p{Lao}\p{Khmer}\p{Myanmar}\p{Tibetan}"  # scripts
-_BREAKS = rf"\s{PUNCTUATION}{UNSPACED}"
-WORD = rf"[{UNSPACED}]\p{{M}}*|[{PUNCTUATION}]|[^{_BREAKS}\p{{Cc}}\p{{Cf}}][^{_BREAKS}]*"
+EMOJI = r"\x{2600}-\x{27bf}\x{1f000}-\x{1faff}"
+_SINGLES = PUNCTUATION + UNSPACED + EMOJI
+_VISIBLE = rf"[^\s{_SINGLES}\p{{Cc}}\p{{Cf}}]"
+WORD = rf"(?=[{_SINGLES}])\X|{_VISIBLE}(?:[^\s{_SINGLES}]*{_VISIBLE})?"  # \X includes a character's combining marks
 
 
 class Tokens(NamedTuple):
@@ -187,7 +189,7 @@ class Tokenizer(SharedDefinition):
 
 
 def find_words(text: str) -> Array:
-    """Return the offsets (W, 2) of a text's words. Each punctuation mark is a word, as is each letter of `UNSPACED`."""
+    """Return the offsets (W, 2) of a text's words. Each punctuation mark, emoji and `UNSPACED` letter is one."""
     words = _build_word_splitter().pre_tokenize_str(text)
     return np.array([offsets for _, offsets in words], np.intp).reshape(-1, 2)
 
