@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import numpy as np
 import pyarrow as pa
@@ -48,7 +48,11 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return reject_image_paths(read_rows(frame, info), info)
     if hasattr(type(x), "tocsr"):
         return read_rows(convert_features(x, list(names)), info)
-    if is_instance(x, "torch", "Tensor") or (is_instance(x, "pandas", "Series") and _is_only_column(x, names)):
+    optional = getattr(info.spec.columns.get(names[0]), "joined", ())
+    is_one_column = len(names) == 1 + len(optional)
+    # A Series whose index has the feature's name is a row.
+    is_series = is_instance(x, "pandas", "Series") and names[0] not in cast("pd.Series", x).index
+    if is_instance(x, "torch", "Tensor") or (is_series and is_one_column):
         x = np.asarray(x)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
@@ -60,8 +64,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     needs_names = isinstance(info.shape, Inputs) and not info.spec.entries
     is_column = is_filled and (np.isscalar(x[0]) or _reads_lists(info, names[0]))
-    optional = getattr(info.spec.columns.get(names[0]), "joined", ())
-    if is_column and needs_names and len(names) == 1 + len(optional):
+    if is_column and needs_names and is_one_column:
         return convert_prediction_input({names[0]: list(x)} | dict.fromkeys(optional, [None] * len(x)), info)
     try:
         array = np.asarray(x)
@@ -74,11 +77,6 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
 def _reads_lists(info: DataInfo, name: str) -> bool:
     """Return whether a list is one value of the column, such as a sentence or a chat, and not a row of values."""
     return isinstance(info.scoring_spec.columns.get(name), Categories | Chat | TaggedText)
-
-
-def _is_only_column(series: Any, names: Sequence[str]) -> bool:
-    """Return whether a pandas Series is a model's only feature, as opposed to a row."""
-    return len(names) == 1 and names[0] not in series.index
 
 
 def match_rows(x: Any, names: Sequence[str]) -> dict[str, Any] | list[dict[str, Any]] | None:

@@ -33,14 +33,16 @@ def is_message(value: object) -> bool:
 def parse_chat(text: str) -> list[Message] | None:
     """Return the messages that a text spells as JSON or Python, or None for any other text."""
     value = parse_written(text) if re.match(r"\s*\[\s*\{", text) else None
-    return value if isinstance(value, list) and all(map(is_message, value)) else None
+    if not isinstance(value, list) or not all(map(is_message, value)):
+        return None
+    return value if any(_read_role(each) in ROLES for each in value) else None
 
 
 def read_prompt(value: Any) -> list[Message]:
     """Return the messages of a text, of a chat, or of a dict with the values of several columns.
 
     The first column holds the prompt or the chat. The others are a system prompt, a history of (question, answer)
-    pairs, or texts that follow the first question after a blank line.
+    pairs, or texts and lists of texts, each of which follows the first question after a blank line.
 
     Raises:
         DataError: If the prompt is missing, or a message is invalid.
@@ -55,7 +57,8 @@ def read_prompt(value: Any) -> list[Message]:
         elif part is None or not str(part).strip():
             continue
         elif name.lower() not in SYSTEM_NAMES:
-            question["content"] = "\n\n".join(filter(None, [question["content"], str(part)]))
+            texts = [question["content"], *(part if isinstance(part, list) else [str(part)])]
+            question["content"] = "\n\n".join(map(str, filter(None, texts)))
         elif messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": str(part)})
     return messages
@@ -64,11 +67,18 @@ def read_prompt(value: Any) -> list[Message]:
 def join_chat(value: Any, answers: list[Any]) -> list[Message]:
     """Return the messages of a prompt and its answers. Answers that begin by repeating the prompt replace it."""
     prompt = read_prompt(value)
-    replies = [message for each in answers for message in _read_messages(each, "assistant")]
+    replies = [message for each in answers for message in _read_messages(_parse_answer(each, prompt), "assistant")]
     asked, repeated = ([each for each in chat if each["role"] != "system"] for chat in (prompt, replies))
     if not asked or list(map(_identify, repeated[: len(asked)])) != list(map(_identify, asked)):
         return prompt + replies
     return replies if replies[0]["role"] == "system" else prompt + repeated[len(asked) :]
+
+
+def _parse_answer(answer: Any, prompt: list[Message]) -> Any:
+    """Return the messages that an answer spells if they continue or repeat the prompt. Another dialogue is a text."""
+    chat = (parse_chat(answer) if isinstance(answer, str) else None) or []
+    asked = [_read_message(each) for each in chat if _read_role(each) == "user"]
+    return chat if chat and (not asked or _identify(asked[0]) in map(_identify, prompt)) else answer
 
 
 def _identify(message: Message) -> tuple[str, str]:
@@ -91,9 +101,13 @@ def _read_messages(value: Any, role: str) -> list[Message]:
     return [_read_message({key: item for key, item in dict(each or {}).items() if item is not None}) for each in value]
 
 
+def _read_role(message: Message) -> str:
+    speaker = str(next((message[key] for key in ROLE_KEYS if key in message), ""))
+    return SPEAKERS.get(speaker.lower(), speaker)
+
+
 def _read_message(given: Message) -> Message:
-    speaker = str(next((given[key] for key in ROLE_KEYS if key in given), "")).lower()
-    role = SPEAKERS.get(speaker, speaker)
+    role = _read_role(given)
     content = _join_parts(next((given[key] for key in CONTENT_KEYS if key in given), None))
     has_calls = given.get("tool_calls") or given.get("function_call") or role in TOOL_ROLES
     if has_calls or given.get("weight") not in (None, 1):
@@ -110,7 +124,7 @@ def _join_parts(content: Any) -> Any:
         content = parse_written(content) or content
     if not isinstance(content, list):
         return content
-    texts = [part.get("text") if isinstance(part, Mapping) else part for part in content]
+    texts: list[Any] = [part.get("text") if isinstance(part, Mapping) else part for part in content]
     if not all(isinstance(text, str) for text in texts):
         raise DataError("the parts of a message must be text; images, audio and tool calls are not supported")
     return "".join(texts)

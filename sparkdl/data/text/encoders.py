@@ -64,10 +64,10 @@ def declare_model_columns(spec: DataSpec, name: str, options: Mapping[str, Any])
     from sparkdl.pretrained.loading import read_architecture
 
     spec = choose_model_task(spec, name, options)
-    stored = spec.columns.get(spec.features[0])
+    stored = next(iter(select_pretrained(spec.columns).values()), None)
     given: dict[str, Any] = {"encoder": str(name), "head": True}
     given |= {key: value for key, value in options.items() if value}
-    if isinstance(stored, PretrainedKind) and stored.head and stored.encoder == name:
+    if stored is not None and stored.head and stored.encoder == name:
         given = {field.name: getattr(stored, field.name) for field in fields(stored)} | given
         kind = KINDS_BY_MODALITY[stored.modality]
     elif any(not isinstance(each, PretrainedKind) or each.encoder for each in spec.columns.values()):
