@@ -13,7 +13,9 @@ from typing_extensions import Self
 
 from sparkdl._counting import DISPLAY, use_value
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.plan import FitPlan
+from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.selection import describe_network
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell
@@ -82,17 +84,23 @@ class FitProgressDisplay:
     def __exit__(self, *error: object) -> None:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
 
-    def show_plan(self, plan: FitPlan) -> None:
-        """Show the classes, and in a notebook cell also the chosen settings."""
-        labels = format_labels(plan.fit_spec.info)
+    def show_plan(self, plan: FitPlan, recipe: Recipe, dataset: Dataset) -> None:
+        """Show the classes and an example, and in a notebook cell also the chosen settings.
+
+        The example costs a job, so it is read only if it can be seen. It holds the user's data, so it is not logged.
+        """
+        writes = not self._progress.quiet and (self._choices or threading.current_thread() is threading.main_thread())
+        is_seen = writes or self._cell is not None
+        example = recipe.format_example(plan.fit_spec, dataset.shards, dataset.backend) if is_seen else ""
+        notes = "\n".join(filter(None, [format_labels(plan.fit_spec.info), example]))
         if self._cell is not None:
             settings = format_rows(plan.describe_settings(), MAX_VALUE_CHARS)
             self._cell.show_settings(str(plan), settings)
-            self._cell.show_notes(labels.splitlines())
-        if labels and self._choices:
-            self._progress.write_notice(labels)
-        elif labels and threading.current_thread() is threading.main_thread():
-            self._add_header(partial(str, labels))
+            self._cell.show_notes(notes.splitlines())
+        if notes and self._choices:
+            self._progress.write_notice(notes)
+        elif notes and writes:
+            self._add_header(partial(str, notes))
 
     def show_outcome(self, model: TrainedModel) -> None:
         """Show the saved epoch and the verdict of the finished fit."""

@@ -295,7 +295,7 @@ def run_fit(
                 plan = plan_training(request, dataset)
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
-                display.show_plan(plan)
+                display.show_plan(plan, request.recipe, dataset)
                 warn_of_unmatched_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
                 stop.raise_if_aborted()
                 train(plan, dataset, outcome, announce)

@@ -11,11 +11,13 @@ from typing import Any, NamedTuple
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
 from sparkdl.apps.text import finetuning_defaults
+from sparkdl.apps.text._shown_example import format_training_row
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetune import select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import EPOCHS, Rates, fill_finetuning_defaults
 from sparkdl.apps.text.language_models import LanguageModelRecipe
 from sparkdl.apps.text.networks import build_named_model
+from sparkdl.backends import Backend, Shards
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
@@ -25,7 +27,7 @@ from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
-from sparkdl.train import Metric
+from sparkdl.train import FitSpec, Metric
 
 BATCH = 16
 MAX_EPOCHS = 15
@@ -105,6 +107,9 @@ class NamedModelRecipe(AdapterRecipe):
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return partial(build_named_model, info)
+
+    def format_example(self, fit_spec: FitSpec, shards: Shards, backend: Backend) -> str:
+        return format_training_row(fit_spec, shards, backend)
 
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]

@@ -199,6 +199,10 @@ class Recipe(ABC):
         """Add any metric that the default callbacks monitor."""
         return requested
 
+    def format_example(self, fit_spec: FitSpec, shards: Shards, backend: Backend) -> str:
+        """Return a line with one training row as the network reads it, or "" without reading a row."""
+        return ""
+
     @abstractmethod
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
