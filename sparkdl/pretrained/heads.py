@@ -20,6 +20,9 @@ from sparkdl.pretrained.architectures import ARCHITECTURES, Config, TensorMappin
 
 CLASS_SUFFIXES = {"texts": "SequenceClassification", "words": "TokenClassification", "images": "ImageClassification"}
 TYPED_LABELS = "sparkdl_labels"  # in config.json, because id2label turns numbers and Booleans into strings
+SINGLE_LABEL = "single_label_classification"  # like the next two, a `problem_type`
+MULTI_LABEL = "multi_label_classification"
+REGRESSION = "regression"
 INITIAL_STD = 0.02  # of a hidden layer that the checkpoint lacks
 
 

@@ -66,7 +66,7 @@ RECIPES = LazyRegistry[Callable[..., Preset]](
         PRETRAINED: "sparkdl.apps.text.named_models:NamedModel",
     }
 )
-EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_models:save_pretrained"})
+EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_exports:save_pretrained"})
 
 
 def find_hyperparameter_preset(model: ModelConfig) -> Preset | None:

@@ -1,17 +1,15 @@
-"""Finished models in the format of transformers: loading one as a model, and saving a model as one."""
+"""Loading a finished model in the format of transformers as a `TrainedModel`."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array, Shape
-from sparkdl.api.inference.embeddings import get_encoder
-from sparkdl.api.inference.scoring import Scorer
+from sparkdl._typing import Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model
@@ -25,18 +23,10 @@ from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.nn.transforms.transfer import pack_parameters
-from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.pretrained.adapters import serialize_adapters
 from sparkdl.pretrained.decoders import DECODERS
-from sparkdl.pretrained.encoder import publish_model
-from sparkdl.pretrained.heads import OutputLayer, find_head
+from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, OutputLayer, find_head
 from sparkdl.pretrained.loading import read_model_config
-from sparkdl.storage.tensors import select_and_strip_prefix
 from sparkdl.tasks.registry import attach_task, choose_task
-
-SINGLE_LABEL = "single_label_classification"
-MULTI_LABEL = "multi_label_classification"
-REGRESSION = "regression"
 
 
 def from_pretrained(
@@ -140,58 +130,3 @@ def _load_language_model(spec: DataSpec) -> TrainedModel:
     weights |= adapters.view_by_name(adapters.init(np.random.default_rng(0), np.float32))
     params = pack_parameters(model, weights, np.dtype(np.float32))
     return TrainedModel(model, params, drop_fine_tuned_encoder_weights(info), (GENERATION.primary_metric,))
-
-
-def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool, adapter_only: bool) -> None:
-    """Write a model with its head for transformers. See `TrainedModel.save_pretrained`."""
-    encoders = model.data.encoders
-    column = model.data.spec.features[0]
-    weights = {**model.model.layout.view_by_name(model.params), **model.model.layout.constants}
-    last = find_linear_head(model.model.net)
-    has_head = column in encoders and encoders[column].head and (last is not None or model.data.spec.has_answers)
-    if has_head and any(isinstance(value, Int8Matrix) for value in weights.values()):
-        raise ConfigError("An export needs float weights; got a quantized model. Export the original model.")
-    if adapter_only and not model.data.spec.has_answers:
-        raise ConfigError("adapter_only needs a language model; got another model. Omit it to write the merged model.")
-    if model.data.spec.has_answers:
-        _save_language_model(model, weights, os.fspath(path), overwrite, adapter_only)
-        return
-    if not has_head or model.model.net != build_named_model(model.data, model.data.shape, model.model.out_shape[-1]):
-        raise ConfigError(
-            "transformers can load only a model whose network is a pretrained model, as in sparkdl.fit(df, "
-            '"distilbert/distilbert-base-uncased", label=...); this model has another head. To save the encoder of a '
-            "column without the head, call model.get_encoder().export(path). For a PyTorch module, call "
-            "model.to_torch().save_pretrained(path)."
-        )
-    output = _describe_output(model, np.asarray(weights[f"{last}W"]), weights[f"{last}b"])
-    get_encoder(model, column).export_with_head(path, output, overwrite)
-
-
-def _save_language_model(
-    model: Scorer, weights: Mapping[str, Array], path: str, overwrite: bool, adapter_only: bool
-) -> None:
-    if adapter_only:
-        (prefix,) = find_encoders(model.model.net, model.data.shape)
-        (encoder,) = model.data.encoders.values()
-        publish_model(path, serialize_adapters(encoder, select_and_strip_prefix(prefix, weights)), overwrite)
-    else:
-        get_encoder(model, None).export(path, overwrite)
-
-
-def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:
-    """Return the output layer with its labels. That of a regression also undoes the scaling of the targets."""
-    loss = model.model.loss
-    if model.data.classes:
-        return OutputLayer(W, b, model.data.classes, None if model.data.spec.has_steps else SINGLE_LABEL)
-    is_named = len(b) == 1 and model.data.train_rows  # a finished model has no label column yet
-    labels = model.targets or (model.data.spec.label_columns if is_named else tuple(range(len(b))))
-    if model.predicts_probabilities:
-        return OutputLayer(W, b, labels, MULTI_LABEL)
-    below, shift, above = loss.to_predictions(np.outer([-1.0, 0.0, 1.0], np.ones(len(b)))).reshape(3, -1)
-    scale = above - shift
-    if not np.allclose(shift - below, scale):
-        raise ConfigError(
-            f"The regression heads of transformers are linear, but {type(loss).__name__} transforms the outputs. Train "
-            'with the loss "mse".'
-        )
-    return OutputLayer((W * scale).astype(np.float32), (b * scale + shift).astype(np.float32), labels, REGRESSION)
