@@ -184,8 +184,8 @@ class LabelMap:
             log.warning("new classes resemble those of the model. If they are the same, rename %s", renaming)
             return
         raise DataError(
-            f"The labels must be spelled as the model's classes, {self.label_preview}; got other spellings, which "
-            f"would become new classes. Rename them, such as {renaming}, or train a new head without weights."
+            f"The labels must be spelled as in the training data, {self.label_preview}; got other spellings. Rename "
+            f"them, such as {renaming}. To train a new head instead, omit weights."
         )
 
     def decode(self, index: Array) -> Array:

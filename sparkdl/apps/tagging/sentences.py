@@ -7,12 +7,12 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataSpec
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words, list_sentence_names
 from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.tasks.groups import is_spark
 
 
 def join_word_rows(data: Any, spec: DataSpec) -> Any:
@@ -25,7 +25,7 @@ def join_word_rows(data: Any, spec: DataSpec) -> Any:
         return data
     columns = [*spec.required_columns, *numbering]
     listed = [*spec.features, *spec.label_columns]
-    if is_spark(rows):
+    if is_spark_frame(rows):
         from sparkdl.data.spark.grouping import join_sentences
 
         return join_sentences(rows, columns, listed)

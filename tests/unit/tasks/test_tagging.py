@@ -184,13 +184,14 @@ def test_tags_must_be_as_many_as_the_words():
         sparkdl.fit(rows, BERT, label="tags", **QUIET)
 
 
-def test_tags_are_not_matched_to_the_words_of_a_string(tagger):
+def test_a_string_is_split_at_its_spaces_and_not_by_the_tokenizer(tagger):
     rows = make_words()
-    rows["words"] = rows.words.map(" ".join)
+    texts = rows.assign(words=rows.words.map(" ".join))
+    assert tagger.evaluate(texts) == tagger.evaluate(rows)
+    with pytest.raises(DataError, match="another length than 'words'"):
+        tagger.evaluate(rows.assign(words=rows.words.map(",".join)))
     with pytest.raises(DataError, match="need a list of words"):
-        tagger.evaluate(rows)
-    with pytest.raises(DataError, match="need a list of words"):
-        sparkdl.fit(rows, BERT, label="tags", task="tagging", **QUIET)
+        sparkdl.fit(texts, "lstm_classifier", label="tags", task="tagging", **QUIET)
 
 
 @pytest.mark.parametrize(("net", "options"), [(BERT, {}), ("lstm_classifier", {"task": "tagging"})])

@@ -90,8 +90,8 @@ def fit(name, rows=None, **options):
 
 def test_every_registered_kind_has_a_case():
     # Only PyTorch modules take the first; see test_torch_arguments.py. Only taggers take the second; see below.
-    # Only language models take the third; see test_language_models.py.
-    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "tagged_text", "chat"}
+    # Only language models take the last two; see test_language_models.py and test_chat_conventions.py.
+    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "tagged_text", "chat", "chat_part"}
 
 
 @pytest.mark.long
