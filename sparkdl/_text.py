@@ -32,11 +32,11 @@ FOREIGN_NAMES = {
     "transformer_classifier": "transformer",
     "lr": "learning_rate learning_rate_init stepSize eta",
     "epochs": "max_epochs num_epochs n_epochs nb_epoch num_train_epochs max_iter",
-    "batch_size": "bs",
+    "batch_size": "bs per_device_train_batch_size",
     "seed": "random_state random_seed",
     "hidden": "hidden_layer_sizes hidden_units hidden_size",
     "valid_fraction": "validation_split validation_fraction valid_pct test_size",
-    "valid": "validation_data validation eval_set val val_data",
+    "valid": "validation_data validation eval_set eval_dataset val val_data",
     "weight": "sample_weight weightCol",
     "label": "y target labels labelCol label_cols target_col y_names",
     "features": "featuresCol feature_cols feature_columns inputCols",
@@ -49,8 +49,22 @@ FOREIGN_NAMES = {
     "checkpoints": "checkpoint_dir ckpt_path resume_from_checkpoint",
     "load": "load_model",
     "save": "save_model save_weights",
-    "predict": "predict_proba",
-    "predict_labels": "predict_classes",
+    "predict": "predict_proba forward",
+    "predict_labels": "predict_classes generate chat classify",
+    "embed": "encode",
+    "classes": "config id2label label2id labels",
+    "to_stage": "uid write",
+    "with_precision": "half bfloat16",
+    "with_generation": "generation_config",
+    "summary": "num_parameters",
+    "dim": "get_sentence_embedding_dimension get_embedding_dimension",
+    "export": "save save_pretrained",
+    "from_pretrained": (
+        "pipeline AutoModel AutoTokenizer AutoModelForSequenceClassification AutoModelForTokenClassification "
+        "AutoModelForCausalLM SentenceTransformer CrossEncoder"
+    ),
+    "fit": "Trainer SFTTrainer TrainingArguments",
+    "data": "train_dataset",
     "evaluate": "score",
     "importance": "feature_importances_",
 }
@@ -90,11 +104,13 @@ def suggest_name(name: str, choices: Collection[str], *, cutoff: float = 0.6) ->
     return find_equivalent(name, choices) or find_closest_choice(name, choices, cutoff=cutoff)
 
 
-def build_attribute_error(owner: str, name: str, choices: Iterable[str]) -> AttributeError:
-    """Build the error for a missing attribute, with the equivalent among the public `choices` if there is one."""
+def build_attribute_error(
+    owner: str, name: str, choices: Iterable[str], *, remedy: str | None = None
+) -> AttributeError:
+    """Build the error for a missing attribute, with its equivalent among the public `choices`, or else the `remedy`."""
     public = (choice for choice in choices if not choice.startswith("_"))
     equivalent = None if name.startswith("_") else find_equivalent(name, public)
-    hint = f". Use {equivalent!r}." if equivalent else ""
+    hint = f". Use {equivalent!r}." if equivalent else f". {remedy}." if remedy else ""
     return AttributeError(f"{owner} has no attribute {name!r}{hint}")
 
 

@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 
+from sparkdl._hints import MODEL_ATTRIBUTES, SAMPLING, SCORING_KEYWORDS, explain_unsupported_keywords
 from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Label
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
 from sparkdl.api.frames import convert_frame, convert_like
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
+from sparkdl.api.inference.open_columns import bind_columns, binds_columns
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
@@ -37,7 +39,7 @@ from sparkdl.data.text.encoders import (
     set_generation_options,
 )
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
-from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
@@ -63,6 +65,7 @@ if TYPE_CHECKING:
     from sparkdl.api.inspection.importance import Importance
     from sparkdl.api.inspection.report import ModelReport
     from sparkdl.apps.recommendation.task import Recommendation
+    from sparkdl.ml.stages import NetworkModel
     from sparkdl.pretrained import Encoder
 
 
@@ -122,6 +125,8 @@ class TrainedModel:
             scaling = cast(Any, self.data.preprocess)
             object.__setattr__(self, "model", self.model.expect_standardized_inputs(scaling.mean, scaling.std))
 
+    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @binds_columns
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.
 
@@ -129,7 +134,7 @@ class TrainedModel:
             x: Rows with the feature columns: a pandas, Arrow, Polars or DuckDB frame, a file or folder path, a dict of
                 columns, or a list of dicts. Models trained on numeric arrays also take an array of shape
                 (N, *sample_shape), or (N, D) with flattened samples. A dict of single values is one row, and has the
-                lowest latency.
+                lowest latency. A model of texts also takes one string, a list of strings or a list of pairs.
 
         Returns:
             An array with one row per input row. Probabilities are in the order of `classes`. Invalid rows that the
@@ -153,6 +158,8 @@ class TrainedModel:
             self._scorer.predict_preprocessed, convert_prediction_input(x, self.data)
         )
 
+    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @binds_columns
     def predict_labels(self, x: Features) -> Array:
         """Predict the most likely class of each row.
 
@@ -181,6 +188,8 @@ class TrainedModel:
             return self._scorer.predict_labels(convert_prediction_input(x, self.data))
         return self._scorer.decode_labels(self.predict(x))
 
+    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @binds_columns
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
         """Predict the k most probable labels of each row, best first.
 
@@ -247,7 +256,12 @@ class TrainedModel:
         def __getattr__(self, name: str) -> Any:
             if hasattr(type(self), name):  # a property has failed, so raise its error
                 return object.__getattribute__(self, name)
-            raise build_attribute_error("'TrainedModel' object", name, vars(TrainedModel))
+            raise build_attribute_error(
+                "'TrainedModel' object", name, vars(TrainedModel), remedy=MODEL_ATTRIBUTES.get(name)
+            )
+
+        def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+            raise InvalidTypeError("A model is not callable. Call predict_labels(x), or predict(x) for probabilities.")
 
     def _format_quality(self) -> Iterator[str]:
         """Yield the main metrics of the saved epoch, on the validation rows if there are any, with the baseline's."""
@@ -309,6 +323,8 @@ class TrainedModel:
         """The score above which an anomaly detector flags a row. None unless it was trained with `contamination`."""
         return self._task.get_threshold(self.model.loss)
 
+    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @binds_columns
     def transform(
         self,
         df: DataFrame | RDD[Any],
@@ -371,6 +387,25 @@ class TrainedModel:
         explainer = Explainer.create(self._scorer, baseline, target, permutations) if attributions else None
         outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer, flag=flag, spans=spans)
         return transform(df, replace(self._scorer, outputs=outputs.avoid_flag_clash(df.columns)))
+
+    def to_stage(self, **params: Any) -> NetworkModel:
+        """Wrap the model as a stage of a Spark ML pipeline, which is saved with the pipeline.
+
+        Args:
+            **params: Params of the stage, such as `featuresCol` for other names of the features, or `predictionCol`.
+
+        Returns:
+            A `NeuralNetworkClassificationModel` if the model predicts probabilities, or else a
+                `NeuralNetworkRegressionModel`.
+
+        Raises:
+            ConfigError: If the model is a forecaster or a recommender.
+        """
+        from sparkdl import ml
+
+        kind = ml.NeuralNetworkClassifier if self._scorer.predicts_probabilities else ml.NeuralNetworkRegressor
+        columns = {"featuresCol": list(self.data.spec.features), "labelCol": self.data.spec.label or "label"}
+        return kind(**columns | params).wrap_model(self, {})
 
     def forecast(
         self, data: Dataset, *, quantiles: Sequence[float] = (), future: Dataset | None = None, mean: bool = False
@@ -502,6 +537,8 @@ class TrainedModel:
         task = require_task(self._task, name, method)
         return convert_like(task.predict(self._network, task.open_frame(data), **options), data)
 
+    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @binds_columns
     def embed(
         self,
         data: DataFrame | RDD[Any] | Features,
@@ -658,6 +695,7 @@ class TrainedModel:
             )
         return replace(self, model=model, params=params, data=data, verdict=None)
 
+    @explain_unsupported_keywords(SAMPLING | {"max_length": "max_new_tokens=..."})
     def with_generation(
         self, *, max_new_tokens: int | None = None, temperature: float | None = None, seed: int | None = None
     ) -> TrainedModel:
@@ -704,8 +742,8 @@ class TrainedModel:
         Args:
             data: A frame, an RDD or a path, as for `fit`.
             workers: Number of parallel workers. 0 uses all task slots or cores.
-            label: For an anomaly detector or an autoencoder, the column that marks known anomalies, if it differs from
-                the label in training. If it marks some rows, the metrics include "auc" and "average_precision".
+            label: The column of the labels, if it differs from that in training. For an anomaly detector or an
+                autoencoder, it marks known anomalies, for the metrics "auc" and "average_precision".
 
         Returns:
             Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
@@ -714,7 +752,7 @@ class TrainedModel:
             baseline under "baseline_metric".
 
         Raises:
-            ConfigError: If `label` is given for another kind of model.
+            ConfigError: If `label` is given for a model of histories, of pairs of texts or of several label columns.
             DataError: If the data is invalid or none of its labels is in `classes`.
 
         Example:
@@ -731,6 +769,9 @@ class TrainedModel:
             )
         if label is not None:
             return self._with_label(label).evaluate(data, workers)
+        bound, data = bind_columns(self, data)
+        if bound is not self:
+            return bound.evaluate(data, workers)
         task = self._task
         rows = task.open_frame(convert_frame(data, self.data.spec))
         scorer = Scorer(self.model, self.params, self.data)
@@ -738,7 +779,7 @@ class TrainedModel:
         return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, metrics, workers)
 
     def _with_label(self, label: str) -> TrainedModel:
-        """Return a copy that evaluates against another column of known anomalies."""
+        """Return a copy that evaluates against another label column."""
         return replace(self, data=replace(self.data, spec=self._task.replace_label(self.data.spec, label)))
 
     def importance(
@@ -775,6 +816,7 @@ class TrainedModel:
         data = convert_frame(data, self.data.spec)
         return permutation_importance(self._scorer, data, metric, repeats, rows, seed, workers)
 
+    @binds_columns
     def calibration(self, data: Dataset, workers: int = 0) -> Calibration:
         """Compute a binary classifier's calibration curve and its precision and recall by threshold.
 
@@ -792,6 +834,7 @@ class TrainedModel:
 
         return compute_calibration(self._scorer, convert_frame(data, self.data.spec), workers)
 
+    @binds_columns
     def report(self, data: Dataset | None = None) -> ModelReport:
         """Build a self-contained HTML report of the model and its training.
 

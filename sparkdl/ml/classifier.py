@@ -13,9 +13,9 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
+from sparkdl._hints import explain_unsupported_keywords
 from sparkdl.api import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
-from sparkdl.api.training.keywords import explain_unsupported_keywords
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError

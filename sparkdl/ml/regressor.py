@@ -9,9 +9,9 @@ from typing import Any
 from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
 
+from sparkdl._hints import explain_unsupported_keywords
 from sparkdl.api import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
-from sparkdl.api.training.keywords import explain_unsupported_keywords
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss

@@ -320,10 +320,10 @@ class TaskLifecycle:
         return ()
 
     def replace_label(self, spec: DataSpec, label: str) -> DataSpec:
-        """Return `spec` with another column for the metrics to read. Raise ConfigError if the label is the target."""
-        raise ConfigError(
-            f"Only the networks 'anomaly' and 'autoencoder' take a label at evaluation; got {label!r}. Omit it."
-        )
+        """Return `spec` with another label column for the metrics. Raise ConfigError if there is none to replace."""
+        if self.reads_histories or len(spec.label_columns) > 1 or not (spec.label or spec.has_answers):
+            raise ConfigError(f"label needs a model with one label column; got {label!r} for another. Omit it.")
+        return replace(spec, label=label, text=tuple(label if name == spec.label else name for name in spec.text))
 
     def drop_undefined_metrics(self, results: dict[str, Any]) -> dict[str, Any]:
         """Remove from an evaluation the metrics that the task reports only for some data."""

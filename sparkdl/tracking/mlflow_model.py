@@ -209,7 +209,9 @@ def _find_nested_dataclasses(value: Any) -> Iterator[type]:
 
 
 def _pin_requirements(model: TrainedModel) -> Iterator[str]:
-    extras = {"tokenizers" if encoder.modality == "text" else "pillow" for encoder in model.data.encoders.values()}
+    extras = {"pillow" if encoder.modality == "image" else "tokenizers" for encoder in model.data.encoders.values()}
+    if extras:
+        extras.add("jinja2")
     if model.data.spec.image != "none":
         extras.add("pillow")
     extras.update(get_task(model.data, model.model.loss).list_scoring_packages())

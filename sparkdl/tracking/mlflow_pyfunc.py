@@ -80,10 +80,13 @@ class MlflowModel:
         zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
-        if params.get("named"):
+        is_tagging_udf = zone is not None and model.data.spec.has_steps and not params.get("probability")
+        if params.get("named") or is_tagging_udf:
             scorer = Scorer(model.model, model.params, model.data)
             batches = reject_image_paths(read_rows(rows, model.data), model.data)
             named = predict_named_outputs(scorer, batches).to_pandas()
+            if is_tagging_udf:  # MLflow rejects a null list of structs
+                named["spans"] = [() if spans is None else spans for spans in named.get("spans", [None] * len(named))]
             return named if index is None else named.set_axis(index)  # so that pandas joins it to the right rows
         if not model.classes or params.get("probability"):
             return model.predict(rows)
@@ -107,10 +110,12 @@ def build_signature(model: TrainedModel) -> Any:
     shape = Scorer(model.model, model.params, model.data)._decoder.shape
     for _ in shape[:-1] if model.classes or shape == (1,) else shape:
         prediction = types.Array(prediction)
-    if model.data.spec.has_steps:  # tags or entities, depending on the input
-        prediction = types.Array(types.AnyType())
     adapter = MlflowModel(model)
     response = adapter._task.list_response_types(prediction, types.AnyType())
+    if model.data.spec.has_steps:  # spark_udf can return lists of varying length only as the fields of a struct
+        fields = {"label": "string", "start": "long", "end": "long", "text": "string", "score": "double"}
+        entity = types.Object([types.Property(name, kind) for name, kind in fields.items()])
+        response = {"prediction": types.Array(DataType[_choose_label_type(model)]), "spans": types.Array(entity)}
     outputs = Schema([ColSpec(dtype, name) for name, dtype in response.items()])
     columns = Schema([ColSpec(types.AnyType(), name) for name in adapter.input_columns])
     kinds = {bool: ("boolean", None), int: ("long", None), tuple: ("double", (-1,))}

@@ -106,7 +106,7 @@ class MlflowRun(Tracker):
         self._client.log_batch(run_id, _to_mlflow_metrics(metrics, 0))
 
     def log_model(self, model: TrainedModel) -> str | None:
-        """Log a model to the most recent run, as `runs:/<run_id>/model`.
+        """Log a model to the most recent run, as `runs:/<run_id>/model`. Before any fit, the model gets a new run.
 
         Args:
             model: The trained model.
@@ -115,9 +115,13 @@ class MlflowRun(Tracker):
             The new registry version number, or None if `register` is not set.
 
         Raises:
-            ValueError: If this tracker has not been used in a fit.
+            ConfigError: If MLflow is not installed, or the URI is invalid.
         """
-        return upload_model(self._client, self._require_run_id(), model, self.register)
+        if self.run_id is None:
+            self._client = create_client(self.uri, "tracking.mlflow", self.register)
+            self.run_id = self._resume_or_create_run({}, None)
+            self._client.set_terminated(self.run_id, "FINISHED")
+        return upload_model(self._client, self.run_id, model, self.register)
 
     def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
         # A failure only logs a warning, because the job has already saved the model.

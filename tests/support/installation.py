@@ -7,7 +7,10 @@ import subprocess
 import sys
 import sysconfig
 import venv
+from importlib import metadata
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 from tests.support.spark_processes import ROOT, environment
 
@@ -42,6 +45,25 @@ def create_environment(folder: Path, requirement: object = None) -> Path:
     origin = run(python, "-c", "from importlib.util import find_spec; print(find_spec('sparkdl'))", cwd=folder)
     assert (str(folder) in origin) if requirement else origin == "None\n"
     return python.parent
+
+
+def link_requirements(folder: Path, requirements: list[str]) -> Path:
+    """Create a virtual environment that links only these installed packages and theirs. Return its bin folder."""
+    venv.create(folder, symlinks=True)
+    site = next(folder.glob("lib/*/site-packages"))
+    pending = [(Requirement(text), "") for text in requirements]
+    seen = set()
+    while pending:
+        required, extra = pending.pop()
+        if str(required) in seen or (required.marker and not required.marker.evaluate({"extra": extra})):
+            continue
+        seen.add(str(required))
+        # MLflow's client alone loads and scores a model.
+        package = metadata.distribution("mlflow-skinny" if required.name == "mlflow" else required.name)
+        pending += [(Requirement(text), each) for text in package.requires or () for each in ("", *required.extras)]
+        for name in {file.parts[0] for file in package.files} - {"..", *(path.name for path in site.iterdir())}:
+            (site / name).symlink_to(package.locate_file(name))
+    return folder / "bin"
 
 
 def copy_sources(folder: Path) -> Path:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -229,10 +229,13 @@ def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]
 
 
 def _reads_pairs(given: Selection) -> bool:
-    """Return whether the network is a finished reranker, which has one output, or a model of entailment."""
     from sparkdl.pretrained.loading import read_model_config
 
-    config = read_model_config(str(given.network)) if given.reads_contents else {}
+    return given.reads_contents and is_pair_model(read_model_config(str(given.network)))
+
+
+def is_pair_model(config: Mapping[str, Any]) -> bool:
+    """Return whether a config.json is that of a reranker, which has one output, or of a model of entailment."""
     labels = [str(name).lower() for name in config.get("id2label", {}).values()]
     return "SequenceClassification" in str(config.get("architectures")) and (len(labels) == 1 or "entailment" in labels)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
@@ -14,12 +16,14 @@ from sparkdl.api.array_pairs import convert_features
 from sparkdl.api.frames import ArrowStream, convert_frame, is_instance, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
-from sparkdl.data import Categories, Chat, DataInfo
+from sparkdl.data import Categories, Chat, DataInfo, Text
+from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.in_memory import is_vector
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import get_members, match_row
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
+from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 
@@ -32,6 +36,9 @@ if TYPE_CHECKING:
     Dataset: TypeAlias = LocalData | DataFrame | RDD[Any] | tuple[Any, Any]
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
+# A URL, a name with a folder but no space, or a name with the extension of data.
+PATH = re.compile(r"(?i)[a-z][\w+.-]*:/.*|[/~].*/.*|\S*[/\\]\S*|.*\.(csv|tsv|txt|jsonl?|parquet|xlsx?|gz|zip|conllu?)")
+
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
     """Convert the input of `predict` to Arrow batches if it has named columns, and otherwise to a NumPy array."""
@@ -41,6 +48,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")
     names = info.scoring_spec.required_columns
+    x = _list_values(x, info)
     if (rows := match_rows(x, names)) is not None:
         frame = convert_dicts_to_dataframe(rows)
         if not len(frame.columns):  # Arrow would lose the rows
@@ -63,7 +71,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
         return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     needs_names = isinstance(info.shape, Inputs) and not info.spec.entries
-    is_column = is_filled and (np.isscalar(x[0]) or _reads_lists(info, names[0]))
+    is_column = is_filled and (np.isscalar(x[0]) or x[0] is None or _reads_lists(info, names[0]))
     if is_column and needs_names and is_one_column:
         return convert_prediction_input({names[0]: list(x)} | dict.fromkeys(optional, [None] * len(x)), info)
     try:
@@ -72,6 +80,42 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
     except (TypeError, ValueError) as e:
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
+
+
+def is_one_text(x: Any, info: DataInfo) -> bool:
+    """Return whether a string is the input of a model of one text, and not the path of its rows."""
+    kind = info.spec.columns.get(info.spec.features[0])
+    if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or PATH.fullmatch(x):
+        return False
+    return is_finished(info) or len(x.split()) > 1
+
+
+def is_pair(value: Any) -> bool:
+    """Return whether a value is a list or a tuple of two texts."""
+    return isinstance(value, list | tuple) and len(value) == 2 and all(isinstance(each, str | None) for each in value)
+
+
+def _list_values(x: Any, info: DataInfo) -> Any:
+    """Convert one text, one chat or Pillow's images to a list of values, and pairs of texts to two columns."""
+    kinds = [info.spec.columns.get(name) for name in info.spec.features]
+    first = x[0] if isinstance(x, list | tuple) and x else None
+    if len(kinds) == 2 and all(isinstance(kind, Text) for kind in kinds) and (is_pair(x) or is_pair(first)):
+        pairs = [x] if is_pair(x) else x
+        if all(map(is_pair, pairs)):
+            return pa.table({name: [pair[i] for pair in pairs] for i, name in enumerate(info.spec.features)})
+    if (
+        is_one_text(x, info)
+        or (isinstance(kinds[0], Chat) and is_message(first))
+        or is_instance(x, "PIL.Image", "Image")
+    ):
+        return _list_values([x], info)
+    return list(map(_encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
+
+
+def _encode_png(image: Any) -> bytes:
+    file = io.BytesIO()
+    image.convert("RGB").save(file, "PNG", compress_level=0)
+    return file.getvalue()
 
 
 def _reads_lists(info: DataInfo, name: str) -> bool:

@@ -24,6 +24,7 @@ from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arra
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
+from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs, concatenate_padded
 from sparkdl.nn import GraphLoss, Model, unwrap_loss
@@ -378,6 +379,10 @@ class Scorer:
             check_ml_attributes(batch, self.data, spec.required_columns)
             for part, ends_batch in self._divide_batch(batch):
                 packed, valid = features_to_array(part, packing, start + rows)
+                if is_finished(self.data):  # which has never learned what a missing input means
+                    has_input = np.any([part[name].is_valid() for name in spec.features], axis=0)
+                    packed = packed[has_input[valid]]
+                    valid = valid & has_input
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 if rows + batch.num_rows >= MIN_EMPTY_ROWS:  # spares single requests the time

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import Never
 
 from sparkdl._compat import resolve_renamed_argument
+from sparkdl._hints import explain_unsupported_keywords
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
 from sparkdl.api.autoconfig.short_form import Wishes, complete_call
@@ -29,7 +30,6 @@ from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.keywords import (
     ARGUMENT_HINTS,
     accept_separate_labels,
-    explain_unsupported_keywords,
     merge_learning_rate,
     merge_training,
 )

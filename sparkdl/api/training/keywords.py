@@ -8,20 +8,19 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields
 from typing import Any, ParamSpec, TypeVar
 
-from sparkdl._text import suggest_name
+from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT, spell_hints
 from sparkdl.api.array_pairs import is_array_pair
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
-from sparkdl.config.choices import PRETRAINED_HINT
+from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
 from sparkdl.data import DataSpec
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.errors import ConfigError
 from sparkdl.train import Training
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-TYPO_CUTOFF = 0.8
 # Keywords that `fit` takes in other frameworks, and where they belong here.
 ARGUMENT_HINTS = {
     **{f.name: f'spec={{"{f.name}": ...}}, or set it in your DataSpec' for f in fields(DataSpec)},
@@ -34,7 +33,19 @@ ARGUMENT_HINTS = {
         ("early_stopping", "early_stopping_rounds", "patience"), "callbacks=[sparkdl.EarlyStopping(patience=...)]"
     ),
     **dict.fromkeys(("time_budget_s", "time_limit"), "callbacks=[sparkdl.train.TimeBudget(seconds)]"),
-    **dict.fromkeys(("device", "gpus", "use_gpu"), "the call without it, because sparkdl trains on CPUs"),
+    **PRETRAINED_KEYWORDS,
+    **{name: f'net={{"name": NAME, "{name}": ...}}' for name in inspect.signature(describe_pretrained).parameters},
+    **spell_hints(
+        {
+            "peft_config lora_config lora_alpha": 'net={"name": NAME, "lora_rank": ...}',
+            "max_seq_length": 'net={"name": NAME, "max_length": ...}',
+            "args": "epochs=..., batch_size=..., lr=... and training={...}",
+            "warmup_steps warmup_ratio lr_scheduler_type": 'schedule={"name": ...}',
+            "output_dir": "model.save(path) after the fit, or checkpoints=path",
+            "compute_metrics": 'metrics=["f1", ...]',
+            "tokenizer processing_class data_collator num_labels": f"{WITHOUT} the fit derives that itself",
+        }
+    ),
     "pretrained": PRETRAINED_HINT,
     "target": "label=...",
     "weight": 'spec={"weight": "column"}, with the name of a column of sample weights',
@@ -43,30 +54,6 @@ ARGUMENT_HINTS = {
     "momentum": 'optimizer={"name": "sgd", "momentum": ...}',
     "shuffle": "the call without it, because every epoch shuffles the rows",
 }
-
-
-def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Return a decorator that explains unsupported keyword arguments, such as `fit(seed=3)`, in a TypeError.
-
-    `hints` maps each such keyword to what the caller should write instead. A misspelled keyword, or that of another
-    framework, gets the hint of its equivalent.
-    """
-
-    def add_keyword_check(function: Callable[P, R]) -> Callable[P, R]:
-        known = [p.name for p in inspect.signature(function).parameters.values() if p.kind is not p.VAR_KEYWORD]
-        title = function.__qualname__.removesuffix(".__init__")
-        remedies = {**hints, **{name: f"{name}=..." for name in known}}
-
-        @functools.wraps(function)
-        def call_with_keyword_check(*args: P.args, **kwargs: P.kwargs) -> R:
-            for name in kwargs:
-                if name not in known and (meant := suggest_name(name, remedies, cutoff=TYPO_CUTOFF)):
-                    raise InvalidTypeError(f"{title}() has no argument {name!r}. Write {remedies[meant]}.")
-            return function(*args, **kwargs)
-
-        return call_with_keyword_check
-
-    return add_keyword_check
 
 
 def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:

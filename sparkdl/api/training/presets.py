@@ -66,6 +66,7 @@ RECIPES = LazyRegistry[Callable[..., Preset]](
         PRETRAINED: "sparkdl.apps.text.named_models:NamedModel",
     }
 )
+BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
 EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_exports:save_pretrained"})
 
 

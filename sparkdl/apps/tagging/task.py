@@ -172,10 +172,11 @@ class StepDecoder(Decoder):
         texts = self._text_kind.split_texts(self.rows.to_pylist())
         for (text, _, _, offsets), tags, scores in zip(texts, self._iter_tags(y), y.max(axis=2), strict=True):
             spans = []
-            for label, first, stop in find_entities(list(map(str, tags))):
-                start = int(offsets[first, 0])
-                end = int(offsets[stop - 1, 1])
-                score = float(scores[first:stop].mean())
+            words = np.flatnonzero([bool(text[start:end].strip()) for start, end in offsets])
+            for label, first, stop in find_entities([str(tags[word]) for word in words]):
+                start = int(offsets[words[first], 0])
+                end = int(offsets[words[stop - 1], 1])
+                score = float(scores[words[first:stop]].mean())
                 spans.append({"label": label, "start": start, "end": end, "text": text[start:end], "score": score})
             yield spans
 

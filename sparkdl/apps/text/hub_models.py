@@ -2,36 +2,50 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
+from typing import Any, cast
 
 import numpy as np
 
 from sparkdl import nn
+from sparkdl._hints import LOADING_KEYWORDS, explain_unsupported_keywords
 from sparkdl._typing import Shape
+from sparkdl.api.autoconfig.features import is_pair_model
+from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
-from sparkdl.apps.text.networks import build_named_model
+from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
 from sparkdl.data.spec import TAGGING, require_built_in_task
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
-from sparkdl.data.tabular.kinds.pretrained import Image, select_pretrained
-from sparkdl.data.text.encoders import declare_model_columns, drop_fine_tuned_encoder_weights, load_encoders
-from sparkdl.errors import ConfigError
+from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, select_pretrained
+from sparkdl.data.text.encoders import (
+    KINDS_BY_MODALITY,
+    declare_model_columns,
+    drop_fine_tuned_encoder_weights,
+    load_encoders,
+)
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.inputs import Inputs
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.nn.transforms.transfer import pack_parameters
-from sparkdl.pretrained.decoders import DECODERS
 from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, OutputLayer, find_head
-from sparkdl.pretrained.loading import read_model_config
+from sparkdl.pretrained.loading import FAMILIES, read_model_config
 from sparkdl.tasks.registry import attach_task, choose_task
 
+log = logging.getLogger(__name__)
 
+
+@explain_unsupported_keywords(LOADING_KEYWORDS)
 def from_pretrained(
     name: str | os.PathLike[str],
-    features: str | Sequence[str],
+    features: str | Sequence[str] | None = None,
     *,
     label: str | None = None,
     revision: str = "",
@@ -41,10 +55,12 @@ def from_pretrained(
 
     The probabilities are those of transformers' `pipeline`. A reranker has one output, the probability of a match.
     A language model of the Llama and Qwen families generates greedy answers; see `TrainedModel.with_generation`.
+    A model without a head predicts embeddings. A row whose inputs are all null gets no prediction.
 
     Args:
         name: A name on the Hugging Face Hub, or a folder, locally or on a store.
         features: The column of texts, lists of words, chats or image files, or two columns of texts for a pair.
+            By default, each call reads "text" (and "text_pair"), "image" or "prompt", or else the only suitable column.
         label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
             language model it defaults to none, so that the chats hold their own answers.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
@@ -54,26 +70,38 @@ def from_pretrained(
         A model with the checkpoint's class names. To train it further, pass it to `fit` as `weights`.
 
     Raises:
-        ConfigError: If the model is unknown, unsupported or has no such head, or the features do not suit it.
+        ConfigError: If the model is unknown or unsupported, or the features do not suit it.
 
     Example:
         >>> import sparkdl
-        >>> model = sparkdl.from_pretrained("dslim/bert-base-NER", "text")  # doctest: +SKIP
+        >>> model = sparkdl.from_pretrained("dslim/bert-base-NER")  # doctest: +SKIP
         >>> model.predict_labels(["Ada lives in Rome"])[0][1]["text"]  # doctest: +SKIP
         'Rome'
     """
-    name = os.fspath(name)
+    with suppress(ImportError):  # a scoring service may lack PySpark
+        from sparkdl.ml.stages import accept_models_as_stages
+
+        accept_models_as_stages()
+    return load_finished_model(os.fspath(name), features, label, revision, max_length)
+
+
+def load_finished_model(
+    name: str, features: Any, label: str | None = None, revision: str = "", max_length: int = 0
+) -> TrainedModel:
+    """Return the model of `from_pretrained`."""
     config = read_model_config(name, revision)
-    if config["model_type"] in DECODERS:
+    modality = FAMILIES[config["model_type"]].modality
+    is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
+    features = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
+    if modality == "chat":
         require_built_in_task(GENERATION.name)
         spec = DataSpec(features, label, task=GENERATION.name, target="values")  # type: ignore[arg-type]
         return _load_language_model(declare_model_columns(spec, name, {"revision": revision, "max_length": max_length}))
     if (head := find_head(config)) is None:
-        raise ConfigError(
-            f"from_pretrained needs a language model, or a classifier of texts, tokens or images; {name!r} is a "
-            f"{' and '.join(config.get('architectures') or ['model without a head'])}. Train a head with "
-            f"sparkdl.fit(df, {name!r}, label=...), or compute embeddings with sparkdl.pretrained.load."
-        )
+        if others := [each for each in config.get("architectures") or () if not each.endswith("Model")]:
+            log.warning("%s predicts embeddings, because the head of a %s is not supported", name, others[0])
+        options: dict[str, Any] = {"max_length": max_length} if max_length else {}
+        return _load_embedding_model(features, KINDS_BY_MODALITY[modality](name, "full", revision, **options))
     spec = DataSpec(features, label or "label", missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
     require_built_in_task(spec.task_name)
     options = {"tune": "full", "revision": revision, "max_length": max_length}
@@ -91,6 +119,37 @@ def from_pretrained(
     metrics = task.choose_metrics_for_data(info) or task.choose_metrics(loss)
     params = pack_parameters(model, weights, np.dtype(np.float32))
     return TrainedModel(model, params, drop_fine_tuned_encoder_weights(info), metrics)
+
+
+def _load_embedding_model(features: Any, kind: PretrainedKind) -> TrainedModel:
+    """Return a model whose predictions are the outputs of the encoder."""
+    spec = DataSpec(features, "embedding", missing=("",), target="values", standardize_target=False)
+    if len(spec.features) > 1:
+        raise ConfigError(f"{kind.encoder!r} has no head, and embeds one column; got {list(spec.features)}. Name one.")
+    spec = load_encoders(replace(spec, columns={spec.features[0]: kind}), is_finished=True)
+    (encoder,) = (each.get_encoder() for each in select_pretrained(spec.columns).values())
+    info = _describe_columns(spec, (encoder.dim,), None)
+    net = replace_input_layer_with_column_encoders(nn.TableEmbedding(cast(Inputs, info.shape).parts), info)
+    model = nn.Model(net, nn.MSE(), info.shape)
+    (prefix,) = find_encoders(net, info.shape)
+    params = pack_parameters(model, {prefix + key: w for key, w in encoder.weights.items()}, np.dtype(np.float32))
+    return TrainedModel(model, params, drop_fine_tuned_encoder_weights(info))
+
+
+def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedModel:
+    """Return a finished model that reads other columns. A classifier's weights serve one text or a pair."""
+    old = model.data
+    spec = replace(old.spec, features=features, columns=dict.fromkeys(features, old.spec.columns[old.spec.features[0]]))
+    info = _describe_columns(spec, old.target_shape, old.labels)
+    if len(features) == len(old.spec.features):
+        return replace(model, data=info)
+    if model.model.constants:
+        raise DataError(
+            f"A quantized model reads {len(old.spec.features)} text(s) per row; got {len(features)}. Name the columns "
+            "in sparkdl.from_pretrained(name, features=...)."
+        )
+    net = build_named_model(info, info.shape, model.model.out_shape[-1])
+    return replace(model, model=replace(model.model, net=net, in_shape=info.shape), data=info)
 
 
 def _describe_data(spec: DataSpec, output: OutputLayer) -> tuple[nn.Loss, DataInfo]:

@@ -76,7 +76,7 @@ class TextPairs(Task):
         kind = data.spec.columns[first]
         assert isinstance(kind, Text)
         encoder = data.encoders[first]
-        owner = nn.Node(f"{first.replace('/', '_')}_encoder", first, encoder.to_finetuning_layer(kind.tune))
+        owner = nn.Node(f"{first.replace('/', '_')}_encoder", first, kind.build_layer())
         nodes = [owner, *(nn.Node(f"{owner.name}_{i}", name, shares=owner.name) for i, name in enumerate(others, 1))]
         graph = nn.Graph(nodes, [node.name for node in nodes], data.shape.parts)
         return nn.Sequential([graph, nn.Reshape((len(nodes), encoder.dim))])

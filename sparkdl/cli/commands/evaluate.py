@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import sparkdl
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
+from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_lake_options,
@@ -50,9 +51,11 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         add_lake_options(parser)
     else:
         parser.set_defaults(registry=None, as_of=None)
-        parser.add_argument("model", help="model folder")
+        add_model_arguments(parser)
         parser.add_argument("data", help=data_help)
-    parser.add_argument("--label", metavar="COLUMN", help="column that marks known anomalies, for an anomaly detector")
+    parser.add_argument(
+        "--label", metavar="COLUMN", help="label column, or that of known anomalies (default: as trained)"
+    )
     parser.add_argument("--importance", action="store_true", help="also print permutation feature importance")
     parser.add_argument(
         "--calibration", action="store_true", help="also print calibration and thresholds (binary classification)"
@@ -77,7 +80,7 @@ def run(args: argparse.Namespace) -> int:
         identify(args.json).require_outside_tables("--json")
     import_allowed_modules(args.allow_code)
     if args.registry is None:
-        model = _load_model(args.model, args.label)
+        model = bind_to_files(_load_model(args.model, args.label, args.features), args, spark)
         _report(args, model, _open_data(args, model, spark))
         return 0
     from sparkdl.lake import Registry
@@ -97,8 +100,8 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _load_model(path: str, label: str | None) -> sparkdl.TrainedModel:
-    model = sparkdl.load(path)
+def _load_model(path: str, label: str | None, features: Sequence[str] | None = None) -> sparkdl.TrainedModel:
+    model = open_model(path, features)
     return model if label is None else model._with_label(label)
 
 

@@ -29,6 +29,7 @@ from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._histories import predict_histories
 from sparkdl.cli._local_predictions import is_parquet_folder, needs_spark_to_write, write_local_predictions
+from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
 from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix
 from sparkdl.cli.command import (
     add_allow_code_option,
@@ -84,7 +85,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(registry=None)
-    parser.add_argument("model", help="model folder")
+    add_model_arguments(parser)
     parser.add_argument("data", metavar="in", help="file, folder or table with the feature columns used in training")
     parser.add_argument("out", help="output file, such as a.csv, a folder to write in parallel, or a table")
     add_reader_options(parser)
@@ -165,7 +166,7 @@ def _score_files(args: argparse.Namespace) -> str:
         output.check_can_write()
         on_spark = needs_spark_to_read(args.data, args.format, args.option)
     spark = start_session("sparkdl predict", args.master) if on_spark else None
-    model = sparkdl.load(args.model)
+    model = bind_to_files(open_model(args.model, args.features), args, spark)
     model = model.quantized() if args.int8 else model
     model = model.with_invalid_rows_allowed() if args.skip_invalid else model
     score = _score_histories if model._task.reads_histories else _score_rows

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import sparkdl
 from sparkdl.api.filesystem import resolve_output_filesystem
+from sparkdl.cli._models import add_model_arguments, open_model
 from sparkdl.cli.command import (
     add_allow_code_option,
     create_parser,
@@ -50,7 +51,7 @@ HOLD_POLLS = 12
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl serve`."""
     parser = create_parser(__doc__, prog="sparkdl serve")
-    parser.add_argument("model", nargs="?", help="model folder")
+    add_model_arguments(parser, nargs="?")
     parser.add_argument("--registry", help="registry folder, to serve its production version instead")
     parser.add_argument("--name", help="model name in the registry")
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1)")
@@ -165,7 +166,7 @@ def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_r
     settings: Mapping[str, Any] = {}
     follow = partial(ModelFollower, board=board, allows_omitted=args.allow_omitted)
     if args.registry is None:
-        load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid))
+        load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid, args.features))
         models = follow(load, hold_s=0)
     else:
         from sparkdl.lake import Registry, ServedModel
@@ -242,9 +243,11 @@ def _open_request_log(args: argparse.Namespace, settings: Mapping[str, Any], boa
     return RequestLog(files, path, layout, board=board, keep_days=args.log_keep_days)
 
 
-def _load_folder(path: str, int8: bool, skips_invalid: bool) -> tuple[str, sparkdl.TrainedModel]:
+def _load_folder(
+    path: str, int8: bool, skips_invalid: bool, features: Sequence[str] | None = None
+) -> tuple[str, sparkdl.TrainedModel]:
     """Load a model, whose version is the checksum of its weights."""
-    model = sparkdl.load(path)
+    model = open_model(path, features)
     version = f"{zlib.crc32(model.params.tobytes()):08x}"
     model = model.quantized() if int8 else model
     return version, model.with_invalid_rows_allowed() if skips_invalid else model

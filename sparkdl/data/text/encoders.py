@@ -42,6 +42,11 @@ def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     return [feature for feature in features if isinstance(feature, PretrainedFeatureEncoder)]
 
 
+def is_finished(info: DataInfo) -> bool:
+    """Return whether the description is that of a pretrained model that no fit has changed."""
+    return not info.train_counts and bool(list_pretrained_features(info))
+
+
 def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> DataSpec:
     """Return the spec with the task "generation" if `name` is a language model, and the spec names no other task."""
     from sparkdl.pretrained.loading import read_architecture

@@ -185,6 +185,12 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
     raise AssertionError
 
 
+def is_transformers_folder(files: Files, path: str) -> bool:
+    """Return whether `path` holds a model or an adapter of transformers, and no model of sparkdl."""
+    markers = ("config.json", "adapter_config.json")
+    return not files.exists(f"{path}/{MODEL}") and any(files.exists(f"{path}/{name}") for name in markers)
+
+
 def is_model_path_taken(files: Files, path: str) -> bool:
     """Return whether `path` exists, or holds a model whose replacement was interrupted."""
     return files.exists(path) or find_complete_folder(files, path, FILES) != path
@@ -244,6 +250,8 @@ def _read_checksummed_file(
 def _build_missing_model_error(files: Files, path: str) -> ModelFormatError:
     if not files.exists(path):
         return ModelFormatError(f"There is no model in {path}: the folder does not exist.")
+    if is_transformers_folder(files, path):
+        return ModelFormatError(f"{path} holds a model of transformers. Load it with sparkdl.from_pretrained.")
     entries = files.listdir(path)
     missing = [name for name in (MODEL, WEIGHTS, HISTORY) if name not in entries]
     return ModelFormatError(

@@ -39,6 +39,7 @@ RUNTIME = {
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
     "_counting": set(),
+    "_hints": set(),
     "_images": set(),
     "_security": set(),
     "spark_settings": set(),
@@ -90,6 +91,7 @@ MAY_IMPORT: dict[str, set[str]] = {
 SHARED = {
     "_compat",
     "_counting",
+    "_hints",
     "_images",
     "_security",
     "spark_settings",

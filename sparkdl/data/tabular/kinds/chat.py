@@ -69,9 +69,6 @@ class Chat(PretrainedKind):
     def _get_load_options(self) -> dict[str, Any]:
         return {"max_length": self.max_length or None, "head": "answers"}
 
-    def build_layer(self) -> Any:
-        return replace(super().build_layer(), lora_rank=self.lora_rank)
-
     def inherit(self, trained: Chat) -> Chat:
         return replace(self, **{name: getattr(trained, name) for name in GENERATION_OPTIONS})
 

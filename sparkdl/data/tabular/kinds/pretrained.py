@@ -51,6 +51,7 @@ class PretrainedKind(VariableLengthKind):
     tune: Literal["frozen", "lora", "full"] = "frozen"
     revision: str = ""
     head: bool = field(default=False, kw_only=True)
+    lora_rank: int = field(default=0, kw_only=True, metadata=NATURAL)
 
     modality = "text"  # of the encoders that the kind takes
     _tuned_dtype = "uint8"  # of the stored inputs of a fine-tuned encoder
@@ -58,6 +59,8 @@ class PretrainedKind(VariableLengthKind):
     def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "encoder", os.fspath(self.encoder))
+        if self.lora_rank and self.tune != "lora":
+            raise InvalidValueError(f'lora_rank needs tune="lora"; got tune={self.tune!r}. Remove one of the two.')
         if not self.encoder and (self.is_fine_tuned or self.revision):
             raise InvalidValueError(
                 "The Text and Image arguments tune and revision apply to a pretrained model, but none is set. "
@@ -104,7 +107,10 @@ class PretrainedKind(VariableLengthKind):
 
         :meta private:
         """
-        return self.get_encoder().to_finetuning_layer(self.tune)
+        layer: Any = self.get_encoder().to_finetuning_layer(self.tune)
+        if self.lora_rank and self.modality == "image":
+            return replace(layer, body=replace(layer.body, lora_rank=self.lora_rank))
+        return replace(layer, lora_rank=self.lora_rank) if self.lora_rank else layer
 
     def unpack_payload(self, payload: bytes) -> Array:
         """Return the flat embedding, token IDs or pixels of a stored value."""
@@ -145,6 +151,7 @@ class Text(PretrainedKind):
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
             default prompt, if it has one. "" adds none.
         head: Whether the encoder pools as transformers' classifier does. A fit sets it if the model is the network.
+        lora_rank: Rank of the adapters. 0 means 8, or 32 in a tagger.
     """
 
     max_length: int = field(default=0, metadata=NATURAL)
@@ -218,6 +225,7 @@ class Image(PretrainedKind):
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
         size: Side length in pixels to which images are resized. 0 means the encoder's own.
         head: Whether the encoder pools as transformers' classifier does. A fit sets it if the model is the network.
+        lora_rank: Rank of the adapters. 0 means 8, or 32 in a tagger.
     """
 
     size: int = field(default=0, metadata=NATURAL)

@@ -1,0 +1,89 @@
+"""The choice of a finished model's input among the columns of the data, if the user has named none."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl._text import format_names
+from sparkdl.api.autoconfig.features import FIRST_TEXT
+from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
+from sparkdl.api.autoconfig.sampling import read_sample
+from sparkdl.api.frames import is_instance
+from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_one_text, is_pair
+from sparkdl.api.inference.open_columns import PAIR
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.sources import is_spark_frame
+from sparkdl.apps.text.hub_models import rename_features
+from sparkdl.data import DataInfo
+from sparkdl.data.conventions.chats import is_message
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.names import select_sources
+from sparkdl.data.tabular.kinds.chat import holds_messages
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.errors import DataError
+
+SAMPLE_ROWS = 100
+
+
+def read_suitable_columns(model: TrainedModel, data: Any) -> TrainedModel:
+    """Return the model with the features that suit `data`. Raise DataError unless one column or pair does."""
+    names = _choose_features(model.data, data)
+    return model if names == model.data.spec.features else rename_features(model, names)
+
+
+def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
+    own = info.spec.features
+    (encoder, *_) = info.encoders.values()
+    rows = _open_rows(data, info)
+    if rows is None:
+        is_list = isinstance(data, list | tuple) and len(data) > 0
+        return PAIR if is_list and encoder.head == "texts" and is_pair(data[0]) else own
+    present = rows.schema.names
+    for names in (PAIR if encoder.head == "texts" else own, own, own[:1] * (len(present) == 1)):
+        if names and all(select_sources(present, [name]) for name in names):
+            return names
+    others = [name for name in present if name not in select_sources(present, info.spec.label_columns)]
+    path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
+    columns = profile_columns(read_sample(rows, count=SAMPLE_ROWS), others or present, rows, path)
+    suitable = [column for column in columns if _suits(column, encoder.modality)]
+    if len(suitable) > len(own):  # ids and categories have few words
+        suitable = [column for column in suitable if column.longest_text not in (1, 2)] or suitable
+    if not 0 < len(suitable) <= len(own):
+        raise DataError(
+            f"The model reads {' and '.join(map(repr, own))}, or else the only suitable column{'s' * (own == PAIR)}; "
+            f"got {format_names(column.name for column in suitable or columns)}. Name the input in "
+            "sparkdl.from_pretrained(name, features=...), or with --features."
+        )
+    return tuple(sorted((column.name for column in suitable), key=lambda name: not FIRST_TEXT.fullmatch(name)))
+
+
+def _open_rows(data: Any, info: DataInfo) -> Any:
+    """Return data with named columns as a Spark DataFrame, files or a table. Return None for bare values."""
+    if isinstance(data, str | os.PathLike):
+        return None if is_one_text(data, info) else open_file_dataset(data)
+    first = data[0] if isinstance(data, list | tuple) and data else data
+    if isinstance(first, Mapping) and not is_message(first):
+        data = convert_dicts_to_dataframe(data)
+    if is_instance(data, "pandas", "DataFrame"):  # of which only the chosen columns need an Arrow type
+        head = data.head(SAMPLE_ROWS).rename(columns=str)
+        return pa.table({name: _convert_column(head[[name]]) for name in head.columns.drop_duplicates(keep=False)})
+    return data if is_spark_frame(data) or isinstance(data, pa.Table) else None
+
+
+def _convert_column(frame: Any) -> Any:
+    try:
+        return to_arrow_table(frame)[0]
+    except DataError:
+        return pa.nulls(len(frame))
+
+
+def _suits(column: ColumnProfile, modality: str) -> bool:
+    if modality == "image":
+        return column.holds in ("images", "image paths")
+    return (is_text(unnest(column.type)[1]) and not column.is_row_id) or holds_messages(column.type)

@@ -1,0 +1,56 @@
+"""The model that `sparkdl predict`, `evaluate` and `serve` name: a saved one, or a finished one of transformers."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import posixpath
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import sparkdl
+from sparkdl.api.filesystem import resolve_filesystem
+from sparkdl.api.inference.open_columns import bind_columns
+from sparkdl.cli.command import parse_columns
+from sparkdl.data import DataFiles
+from sparkdl.data.text.encoders import is_finished
+from sparkdl.errors import ConfigError
+from sparkdl.train.checkpoint.model_io import is_transformers_folder
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
+
+
+def add_model_arguments(parser: argparse.ArgumentParser, *, nargs: str | None = None) -> None:
+    """Add the positional argument `model`, and `--features`."""
+    parser.add_argument("model", nargs=nargs, help="model folder, or a finished model's folder or name on the Hub")
+    parser.add_argument("--features", type=parse_columns, metavar="A,B", help="columns that a finished model reads")
+
+
+def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedModel:
+    """Load a model. A relative path whose parent folder is missing is taken for a name on the Hub."""
+    is_name = HUB_NAME.fullmatch(path) and not os.path.exists(posixpath.dirname(path))
+    if is_name or is_transformers_folder(resolve_filesystem(path), path):
+        from sparkdl.apps.text.hub_models import load_finished_model
+
+        return load_finished_model(path, features)
+    if features:
+        raise ConfigError(f"--features applies to a finished model; {path} names its own columns. Remove the option.")
+    return sparkdl.load(path)
+
+
+def bind_to_files(
+    model: sparkdl.TrainedModel, args: argparse.Namespace, spark: SparkSession | None
+) -> sparkdl.TrainedModel:
+    """Let a finished model find its columns in `args.data`."""
+    if args.features or not is_finished(model.data):
+        return model
+    if spark is None:
+        return bind_columns(model, DataFiles(args.data, args.format, args.option))[0]
+    from sparkdl.data.spark.files import read_files
+    from sparkdl.data.spark.hadoop_fs import to_spark_url
+
+    return bind_columns(model, read_files(spark, to_spark_url(args.data, spark), args.format, args.option))[0]
