@@ -25,8 +25,12 @@ from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, get_image
 Kinds = dict[str, dict[str, Any]]
 
 UNNAMED = re.compile(r"_c\d+|__index_level_\d+__")
-FIRST_TEXT = re.compile("(?i)(query|question|premise|anchor)(_?text)?")
+FIRST_TEXT = re.compile("(?i)(query|question|premise|anchor|claim|search_term)(_?text)?|q_?text")
 PAIR_NAME = re.compile(rf"{FIRST_TEXT.pattern}|hypothesis|passage|(sentence|text|question)_?[12ab]")
+UNSUPPORTED_COLUMNS = {  # beside chats
+    **dict.fromkeys(("label", "kto_tag"), "preference labels are not supported, so every answer is learned"),
+    **dict.fromkeys(("image", "images", "audios", "videos"), "images, audio and video are not supported"),
+}
 TOKENIZER_OUTPUTS = ("attention_mask", "token_type_ids", "special_tokens_mask")
 
 
@@ -152,7 +156,8 @@ def _find_main_input(
     if given.task == GENERATION:
         prompts = _find_prompts(columns, label)
         reason = f"the model reads {format_names(prompts)}"
-        return prompts[0], {column.name: reason for column in columns if column.name not in prompts}
+        unread = [column.name for column in columns if column.name not in prompts]
+        return prompts[0], {name: UNSUPPORTED_COLUMNS.get(name, reason) for name in unread}
     if given.modality == "text" and not given.tagged:
         texts = _find_texts(columns, given)
         reason = f"{given.network} reads {format_names(texts)}. To choose one text or a pair, list the features"
@@ -215,10 +220,10 @@ def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]
     texts = [c for c in strings if c.kind == "text"] or [c for c in short if c.longest_text > 2] or short or strings
     found = [column.name for column in texts]
     # A query repeats for each of its candidates.
-    repeated = [column.name for column in short if column.name not in found]
+    repeated = [column.name for column in short if column.name not in found and column.longest_text > 1]
     partners = [name for name in repeated if PAIR_NAME.fullmatch(name)]
     partners = partners or [c.name for c in short if c.name in repeated and c.longest_text > 2 and _reads_pairs(given)]
-    if len(found) == 1 and len(given.resumed_features) != 1:
+    if len(found) == len(partners) == 1 and len(given.resumed_features) != 1:
         found += partners
     if len(found) not in (1, 2):
         raise ConfigError(
@@ -260,7 +265,7 @@ def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given:
 def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
     """Return the column of prompts or chats that a language model reads, followed by the columns that complete it."""
     names = {column.name.lower(): column.name for column in columns}
-    if {"chosen", "rejected"} <= {*names, label.lower()}:
+    if {"chosen", "rejected"} <= {re.split("[._]", name)[0] for name in (*names, label.lower())}:
         raise ConfigError(
             'Preference pairs are not supported; got the columns "chosen" and "rejected". To learn the chosen answers '
             'alone, exclude "rejected".'

@@ -59,7 +59,9 @@ def decode_lists(sample: pa.Table, label: str, names: Sequence[str], is_told: bo
     tags = [row if isinstance(row, list) else [] for row in tags]
     if not any(len(row) > 1 for row in tags) or not all(isinstance(tag, str | int) for row in tags for tag in row):
         return None
-    if not (is_told or repeat_items(list(filter(None, tags)))):
+    # Names of classes such as the genotypes "A A" and "A G" have one length.
+    may_tag = len(set(map(len, tags))) > 1 or are_word_tags([tag for row in tags for tag in row])
+    if not (is_told or (may_tag and repeat_items(list(filter(None, tags))))):
         return None
     if any(isinstance(tag, str) for row in tags for tag in row):
         tags = [list(map(str, row)) for row in tags]

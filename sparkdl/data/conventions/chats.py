@@ -118,13 +118,17 @@ def _read_message(given: Message) -> Message:
     return {"role": role, "content": content, **others}
 
 
+def _read_text(part: Mapping[str, Any]) -> Any:
+    return part.get("value") if part.get("type") == "text" and part.get("text") is None else part.get("text")
+
+
 def _join_parts(content: Any) -> Any:
     """Return the text of a list of parts, and other content as it is. Spark reads parts beside strings as JSON."""
     if isinstance(content, str) and re.match(r'\[\{"(type":"text","text|text":".*","type":"text)"', content):
         content = parse_written(content) or content
     if not isinstance(content, list):
         return content
-    texts: list[Any] = [part.get("text") if isinstance(part, Mapping) else part for part in content]
+    texts: list[Any] = [_read_text(part) if isinstance(part, Mapping) else part for part in content]
     if not all(isinstance(text, str) for text in texts):
         raise DataError("the parts of a message must be text; images, audio and tool calls are not supported")
     return "".join(texts)

@@ -40,7 +40,8 @@ def are_entity_tags(values: Collection[object]) -> bool:
 def are_word_tags(values: Collection[object]) -> bool:
     """Return whether values are the tags of entities, with or without prefixes, or parts of speech."""
     counts = Counter(map(str, values))
-    is_mostly_outside = 2 * counts[OUTSIDE] > len(values) and len(counts) > 1
+    # Blood types and the French O and N have no longer names.
+    is_mostly_outside = 2 * counts[OUTSIDE] > len(values) and any(re.fullmatch(r"[A-Z_]{3,}", tag) for tag in counts)
     has_nouns = 2 * len(counts) < len(values) and not NOUN_TAGS.isdisjoint(map(str.lower, counts))
     return are_entity_tags(values) or is_mostly_outside or has_nouns
 

@@ -12,13 +12,17 @@ import pyarrow.compute as pc
 from sparkdl.data.io.normalize import decode_arrow_encodings
 
 SENTENCE_NAME = re.compile(r"(?i)sent(ence)?[ _.]?(#|id|idx|index|no|num|number)?")
+NUMBER = re.compile(r"[-+]?\d[\d.,:/-]*")
 MOST_WORDS = 0.9  # share of the values that must be single words
 MIN_SENTENCE_WORDS = 1.5  # on average
 
 
 def are_words(values: Collection[object]) -> bool:
-    """Return whether most values are strings of one word."""
-    return sum(isinstance(value, str) and len(value.split()) == 1 for value in values) > MOST_WORDS * len(values)
+    """Return whether most values are strings of one word, and not numbers."""
+    words = [value for value in values if isinstance(value, str) and len(value.split()) == 1]
+    return len(words) > MOST_WORDS * len(values) and 2 * sum(bool(NUMBER.fullmatch(word)) for word in words) < len(
+        words
+    )
 
 
 def list_sentence_names(names: Iterable[object]) -> list[str]:
@@ -29,6 +33,7 @@ def list_sentence_names(names: Iterable[object]) -> list[str]:
 def find_sentence_column(sample: pa.Table, words: str) -> str | None:
     """Return the column that numbers the sentences, if the column `words` has one word per row."""
     names = [name for name in list_sentence_names(sample.column_names) if name != words]
+    names = [name for name in names if all(len(str(each).split()) <= 2 for each in sample[name].to_pylist())]
     if not names or words not in sample.column_names or not are_words(sample[words].to_pylist()):
         return None
     return next((name for name in names if MIN_SENTENCE_WORDS * len(_find_starts(sample[name])) < len(sample)), None)

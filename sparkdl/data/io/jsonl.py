@@ -89,6 +89,11 @@ class JsonParser:
                 f"{self._state.path} must have its rows under one key; got {', '.join(map(repr, keys))}. Name the key "
                 f"in the option field. {OPTION_HELP}"
             )
+        if keys and "paragraphs" in lists[keys[0]][0] and "answer_start" in str(lists[keys[0]][0]):
+            raise DataError(
+                f"Extractive question answering is not supported; got SQuAD's format in {self._state.path}. For a "
+                "language model, write one row per question with its context and its answer."
+            )
         return lists[keys[0]] if keys else [document]
 
     def _reject_column_oriented_json(self, table: pa.Table | pa.RecordBatch) -> None:
@@ -103,7 +108,7 @@ class JsonParser:
         """Parse a JSON object, or an array of objects, into a list with one dict per data row."""
         try:
             value = json.loads(text) if text.strip() else []
-            rows = value if isinstance(value, list) else [value]
+            rows = list(map(_name_annotated_text, value)) if isinstance(value, list) else [value]
             if all(isinstance(row, dict) and _is_within_depth_limit(row, MAX_DEPTH) for row in rows):
                 return rows
             problem = f"a row must be an object with at most {MAX_DEPTH} levels of nesting"
@@ -134,6 +139,12 @@ class JsonParser:
             yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
         elif rows:
             yield pa.RecordBatch.from_struct_array(pa.array(rows, pa.struct([])))
+
+
+def _name_annotated_text(row: Any) -> Any:
+    """Convert spaCy's pair of a text and its annotations to an object. Return any other row as it is."""
+    is_pair = isinstance(row, list) and list(map(type, row)) == [str, dict] and "entities" in row[1]
+    return {"text": row[0], **row[1]} if is_pair else row
 
 
 def _is_struct_with_numeric_keys(arrow_type: pa.DataType) -> bool:

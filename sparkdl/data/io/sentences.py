@@ -18,8 +18,10 @@ from sparkdl.errors import DataError
 
 CONLL_NAME = re.compile(r"(?i).*\.(conll[up]?|iob2?|bio)(\.(gz|bz2|zst))?")
 CONLLU_COLUMNS = ("id", "form", "lemma", "upos", "xpos", "feats", "head", "deprel", "deps", "misc")
+TAGS_NAME = re.compile("(?i)(pos|(pos_)?tags?|labels?)")
 NO_WORD = re.compile(r"-DOCSTART-|# ?[\w.]+ ?= |# id |\d+[-.]\d+(\t[^\t]*){9}$")  # the last: a contraction in CoNLL-U
 HEAD_LINES = 2000
+MAX_LINE_CHARS = 100_000  # below the limit of the module csv
 MOST_LINES = 0.9  # share of the lines that must have the same number of fields
 MAX_SENTENCE_WORDS = 500  # on average
 
@@ -40,6 +42,8 @@ def request_tags(features: Sequence[str], tags: str | None) -> TagRequest | None
 def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, path: str) -> TextFileLayout | None:
     """Return the layout of a file with blank lines between its sentences, or None if its first block is a table."""
     lines = [line.decode() for line in head.splitlines()[:HEAD_LINES]]
+    if max(map(len, lines), default=0) > MAX_LINE_CHARS:
+        return None
     filled = [line for line in lines if line.strip(" \t") and not NO_WORD.match(line)]
     sep = next((each for each in "\t,;" if sum(each in line for line in filled) > MOST_LINES * len(filled)), " ")
     rows = [_split_line(line, sep) for line in lines if not NO_WORD.match(line)]
@@ -54,10 +58,10 @@ def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, p
     first, *others = (row for row in rows if len(row) == width)
     columns = list(zip(*others, strict=True)) or [()] * width
     is_new = not any(ENTITY_TAG.fullmatch(name) or name in values for name, values in zip(first, columns, strict=True))
+    is_new |= str(request.tags).lower() in (name.strip().lower() for name in first)
     tagged = [i for i, values in enumerate(columns) if are_word_tags(values)]
     if is_new and first is rows[0] and (width > 1 or first == [request.words]):
-        spellings = {name.lower(): name for name in request[:2] if isinstance(name, str)}
-        names = [spellings.get(name.strip().lower(), name.strip() or f"_c{i}") for i, name in enumerate(first)]
+        names = [_respell(name.strip(), request) or f"_c{i}" for i, name in enumerate(first)]
         is_requested = request.is_tagger or any(names[i] == request.tags for i in tagged)
         texts = [values for name, values in zip(names, columns, strict=True) if name == (request.words or name)]
         if not (is_requested or is_named) or not any(map(are_words, texts)) or len(set(names)) < width:
@@ -69,17 +73,24 @@ def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, p
     return replace(layout, word_sep=sep, names=_name_columns(columns, tagged, request), splittable=False)
 
 
+def _respell(name: str, request: TagRequest) -> str:
+    return next((each for each in (request.words, request.tags) if each and each.lower() == name.lower()), name)
+
+
 def _name_columns(columns: Sequence[Sequence[str]], tagged: Sequence[int], request: TagRequest) -> tuple[str, ...]:
     """Name the words and the tags in a file without a header, as the caller expects them."""
     is_numbered = len(columns) > 2 and all(map(str.isdigit, columns[0]))
     is_conllu = is_numbered and len(columns) == len(CONLLU_COLUMNS)
-    names = list(CONLLU_COLUMNS) if is_conllu else [f"_c{i}" for i in range(len(columns))]
+    names = (
+        [_respell(name, request) for name in CONLLU_COLUMNS] if is_conllu else [f"_c{i}" for i in range(len(columns))]
+    )
     words = next((i for i in range(is_numbered, len(columns)) if i not in tagged), 0)
     # Entities follow the chunks in CoNLL-2003, and precede the nested entities in files that number their words.
     candidates = [i for i in tagged if are_entity_tags(columns[i])] or tagged or [len(columns) - 1]
-    tags = names.index("upos") if is_conllu else candidates[0 if is_numbered else -1]
-    if request.tags not in names and tags != words:
-        names[tags] = request.tags or ("upos" if is_conllu else "tags")
+    tags = CONLLU_COLUMNS.index("upos") if is_conllu else candidates[0 if is_numbered else -1]
+    is_misspelled = is_conllu and not request.is_tagger and not TAGS_NAME.fullmatch(request.tags or "")
+    if request.tags not in names and tags != words and not is_misspelled:
+        names[tags] = request.tags or "tags"
     if request.words not in names:
         names[words] = request.words or "words"
     return tuple(names)
@@ -89,7 +100,7 @@ def _split_line(line: str, sep: str) -> list[str]:
     """Return the fields of a line, and none for a blank line. Between tabs, only a doubled quote is an escape."""
     if not line.strip(f" \t{sep}"):
         return []
-    if sep == " ":
+    if sep == " " or len(line) > MAX_LINE_CHARS:
         return re.split("[ \t]+", line.strip(" \t"))
     if sep == "\t" and not re.search(r'(^|\t)"[^\t]*""[^\t]*"(\t|$)', line):
         return line.rstrip(" \t").split(sep)
@@ -97,7 +108,7 @@ def _split_line(line: str, sep: str) -> list[str]:
 
 
 def parse_sentences(
-    blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState
+    blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState, skips_malformed: bool
 ) -> Iterator[pa.RecordBatch]:
     """Parse a whole file into batches with one list of strings per column and sentence."""
     schema = pa.schema(dict.fromkeys(layout.names, pa.list_(pa.string())))
@@ -116,6 +127,8 @@ def parse_sentences(
                 sentences.append([])
             elif len(fields) == width:
                 sentences[-1].append(fields)
+            elif skips_malformed:
+                state.dropped += not line.startswith("#")
             elif not line.startswith("#"):
                 raise DataError(
                     f"{state.path}, line {number}: each line of a file with one word per line must have {width} "

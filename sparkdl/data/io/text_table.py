@@ -221,7 +221,7 @@ class CsvJsonReader:
     ) -> Iterator[pa.RecordBatch]:
         """Parse blocks of CSV or JSON text into Arrow batches, without yet casting columns to their inferred types."""
         if layout.word_sep:
-            return parse_sentences(blocks, layout, state)
+            return parse_sentences(blocks, layout, state, self.options.mode == "DROPMALFORMED")
         if self.format != "csv":
             parser = JsonParser(layout, self.options, state, self._expected)
             return map(self._respell_keys, parser.parse(blocks, at_start))

@@ -78,7 +78,9 @@ class Steps(Positions):
         spec = batch.spec
         name = spec.label_name
         labels = get_decoded_column(batch.rows, name)
-        batch.problems.add(name, "null", np.flatnonzero(null_mask(labels)), "null")
+        # Annotation tools omit the list of a text without entities.
+        if not (_reads_texts(spec) and is_list(labels.type) and pa.types.is_struct(labels.type.value_type)):
+            batch.problems.add(name, "null", np.flatnonzero(null_mask(labels)), "null")
         tags, steps = _read_lists(batch, labels)
         for row, count in enumerate(steps):
             if len(tags[row]) != count and not batch.problems.bad[row]:

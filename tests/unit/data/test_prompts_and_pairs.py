@@ -68,7 +68,8 @@ def test_a_checkpoint_keeps_its_order(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "is_finished", "is_read"), [("query", False, True), ("topic", True, True), ("product", False, False)]
+    ("name", "is_finished", "is_read"),
+    [("query", False, True), ("qtext", False, True), ("topic", True, True), ("product", False, False)],
 )
 def test_a_text_that_repeats_is_half_of_a_pair(reranker, name, is_finished, is_read):
     rows = pd.DataFrame({name: REPEATED, "body": TEXTS, "y": LABELS})
@@ -97,6 +98,12 @@ def test_a_language_model_finds_its_prompt_by_the_usual_names(columns, label, ex
     [
         ({"prompt": TEXTS, "chosen": "a", "rejected": "b"}, "chosen", "Preference pairs"),
         ({"chosen": MESSAGES, "rejected": MESSAGES}, None, "Preference pairs"),
+        (
+            {"conversations": SHAREGPT, "chosen": [SHAREGPT[0][1]] * 48, "rejected": [SHAREGPT[0][1]] * 48},
+            None,
+            "Preference",
+        ),
+        ({"chosen_messages": MESSAGES, "rejected_messages": MESSAGES}, None, "Preference pairs"),
         ({"title": TEXTS, "body": TEXTS, "y": "yes"}, "y", "features="),
         ({"instruction": TEXTS, "output": "yes"}, None, "Name the answers as the label"),
     ],

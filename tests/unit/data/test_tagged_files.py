@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import nullcontext
 
 import numpy as np
 import pandas as pd
@@ -12,8 +13,9 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.__main__ import main
+from sparkdl.data import DataFiles
 from sparkdl.data.conventions.tagged_words import read_tagged_words
-from sparkdl.data.conventions.word_rows import group_words
+from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
 from tests.support.pretrained import GOLDEN
@@ -70,6 +72,10 @@ FORMS = {
     "offsets of spaCy": as_json(words=TEXTS, tags=[{"entities": row} for row in find_entities(lambda *entity: entity)]),
     "offsets as objects": as_json(
         words=TEXTS, tags=find_entities(lambda a, b, kind: {"start": a, "end": b, "label": kind})
+    ),
+    "offsets of Prodigy": as_json(
+        words=TEXTS,
+        tags=[row or None for row in find_entities(lambda a, b, kind: {"start": a, "end": b, "label": kind})],
     ),
     "CoNLL": as_lines("rows.conll", "{1}\t{2}\n", between="\t\n"),
     "CoNLL-2003": as_lines("rows.txt", "{1} NN I-NP {2}\r\n", "-DOCSTART- -X- -X- O\r\n\r\n", "\r\n"),
@@ -185,12 +191,52 @@ def test_conllu_has_named_columns_without_contractions(tmp_path):
     assert table["upos"].to_pylist() == [["ADP", "DET", "NOUN"]] * 2
 
 
+@pytest.mark.parametrize(("label", "expected"), [("XPOS", {"APPR", "NN"}), ("tags", {"ADP", "NOUN"}), ("xpso", None)])
+def test_the_label_selects_a_column_of_conllu(label, expected, tmp_path):
+    words = [("1", "zu", "ADP", "APPR"), ("2", "Haus", "NOUN", "NN")]
+    lines = "".join(f"{number}\t{form}\t_\t{upos}\t{xpos}" + "\t_" * 5 + "\n" for number, form, upos, xpos in words)
+    (tmp_path / "de.conllu").write_text(f"{lines}\n" * 8)
+    with pytest.raises(DataError, match="xpos") if expected is None else nullcontext():
+        assert set(sparkdl.fit(tmp_path / "de.conllu", BERT, label=label, **QUIET).classes) == expected
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"balance": RNG.normal(size=60).round(2), "y": ["O", "O", "N"] * 20},
+        {"E-mail": [f"a{i}@b.org" for i in range(60)], "member": ["O", "O", "N"] * 20, "y": ["a", "b"] * 30},
+        {"note": ["long " * 40_000, *["short"] * 59], "y": ["a", "b"] * 30},
+        {"name": [f"first last{i}" for i in range(60)], "y": ["A A", "A G", "G G"] * 20},
+    ],
+    ids=["yes and no", "a name like a tag", "a long field", "genotypes"],
+)
+def test_a_table_with_blank_lines_stays_a_table(columns, tmp_path):
+    lines = pd.DataFrame(columns).to_csv(index=False).splitlines(keepends=True)
+    (tmp_path / "rows.csv").write_text("".join(line + "\n" * (i % 10 == 9) for i, line in enumerate(lines)))
+    model = sparkdl.fit(tmp_path / "rows.csv", label="y", effort="fast", **QUIET)
+    assert (set(model.classes), model.data.train_rows + model.data.valid_rows) == (set(columns["y"]), 60)
+
+
+def test_a_column_of_whole_sentences_numbers_none():
+    assert (
+        find_sentence_column(pa.table({"sentence": ["my card fee"] * 3, "word": ["my", "card", "fee"]}), "word") is None
+    )
+
+
+def test_the_pairs_of_spacy_are_rows(tmp_path):
+    pairs = [[text, {"entities": row}] for text, row in zip(TEXTS, find_entities(lambda *entity: entity), strict=True)]
+    (tmp_path / "train.json").write_text(json.dumps(pairs))
+    assert count_tags(sparkdl.fit(tmp_path / "train.json", BERT, label="entities", **QUIET)) == {*NAMES}
+
+
 def test_a_line_with_other_fields_is_reported(tmp_path):
     path = write("CoNLL", tmp_path)
     with open(path, "a") as file:
         file.write("alone\n")
     with pytest.raises(DataError, match=rf"line {len(WORD_ROWS) + len(ROWS)}: .* got 1: 'alone'"):
         sparkdl.fit(path, BERT, label="tags", **QUIET)
+    files = open_file_dataset(DataFiles(path, options={"mode": "DROPMALFORMED"}))
+    assert pa.Table.from_batches(files.batches())["words"].to_pylist() == WORDS
 
 
 def test_entities_become_iob_tags_and_the_longest_one_wins():
@@ -205,7 +251,11 @@ def test_offsets_that_miss_their_text_are_refused(entity):
         read_tagged_words("In New York", [entity])
 
 
-def test_extractive_question_answering_is_refused_by_name():
+def test_extractive_question_answering_is_refused_by_name(tmp_path):
+    article = {"paragraphs": [{"context": "my card", "qas": [{"answers": [{"text": "my", "answer_start": 0}]}]}]}
+    (tmp_path / "squad.json").write_text(json.dumps({"data": [article]}))
+    with pytest.raises(DataError, match="Extractive question answering"):
+        sparkdl.fit(tmp_path / "squad.json", BERT, label="answers", **QUIET)
     rows = pd.DataFrame({"context": TEXTS, "answers": [{"text": ["my"], "answer_start": [0]}] * len(TEXTS)})
     with pytest.raises(DataError, match="Extractive question answering"):
         sparkdl.fit(rows, BERT, label="answers", **QUIET)
