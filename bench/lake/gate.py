@@ -20,12 +20,12 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl._typing import Array
+from sparkdl.api.inspection import uncertainty
+from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake.adaptive.trainer import SAFETY_CONFIDENCE
 from sparkdl.lake.partitions.rows import PARTITION
-from sparkdl.lake.promotion import _uncertainty
 from sparkdl.lake.promotion.gate import NoEvidenceError, apply_holdout_rules, apply_safety_rules, collect_evidence
-from sparkdl.lake.promotion.scores import GroupedMetricSums
 from sparkdl.train import METRICS, MetricSet
 
 __all__ = ["Candidate", "main", "measure_rejections"]
@@ -134,7 +134,7 @@ def main() -> None:
     options.add_argument("--trials", type=int, default=200)
     options.add_argument("--draws", type=int, default=100, help="of the bootstrap; a real run has 1,000")
     args = options.parse_args()
-    _uncertainty.DRAWS = args.draws
+    uncertainty.DRAWS = args.draws
     print("| Candidate |", *(f"{partitions} x {rows} rows |" for partitions, rows in SIZES))
     print("|---" * (1 + len(SIZES)) + "|")
     for name, candidate in CANDIDATES.items():

@@ -13,23 +13,22 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
+from sparkdl.api.inspection.paired_sums import GroupedMetricSums
+from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
 from sparkdl.lake.formatting import format_number
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion._damage import MIN_HITS, Damage, is_bounded
-from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
 from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_outputs
 from sparkdl.lake.promotion.histories import sum_holdout_scores
 from sparkdl.lake.promotion.new_classes import ClassRecall
-from sparkdl.lake.promotion.scores import GroupedMetricSums, MetricComparison, compute_metric_sums_for_models
+from sparkdl.lake.promotion.scores import MetricComparison, compute_metric_sums_for_models
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
-INTERVAL = (0.025, 0.975)
-MIN_ROWS = 10  # minimum number of evaluation rows for replacing a version
 MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
 MAX_LISTED = 3  # slices listed in a message
 

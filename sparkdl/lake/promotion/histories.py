@@ -11,9 +11,9 @@ from pyspark.sql import functions as F
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
+from sparkdl.api.inspection.paired_sums import BUCKETS, GroupedMetricSums
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import DataError
-from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums
 from sparkdl.tasks.groups import Frame, collect, is_spark
 from sparkdl.tasks.history import HistoryTask
 

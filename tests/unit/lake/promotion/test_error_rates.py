@@ -10,9 +10,9 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.api.inspection import uncertainty
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake.partitions.rows import PARTITION
-from sparkdl.lake.promotion import _uncertainty as uncertainty
 from sparkdl.lake.promotion.gate import check_safety, evaluate_candidate
 from tests.support.lakes import line
 

@@ -11,9 +11,9 @@ import pytest
 import sparkdl
 from bench.lake.gate import CANDIDATES, measure_rejections
 from sparkdl import nn
+from sparkdl.api.inspection import uncertainty
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake.partitions.rows import PARTITION
-from sparkdl.lake.promotion import _uncertainty as uncertainty
 from sparkdl.lake.promotion._damage import Damage
 from sparkdl.lake.promotion.gate import MetricComparison, check_safety, evaluate_candidate
 from sparkdl.train import METRICS

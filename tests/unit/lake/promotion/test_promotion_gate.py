@@ -12,10 +12,11 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.api.inspection.paired_sums import BUCKETS
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.promotion.gate import MetricComparison, PromotionVerdict, apply_promotion_rules, evaluate_candidate
-from sparkdl.lake.promotion.scores import BUCKETS, compute_metric_sums_for_models
+from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.train import METRICS, Training
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
 
 DRAWS = 1000
+INTERVAL = (0.025, 0.975)
+MIN_ROWS = 10  # fewer rows never show that one model is better than another
 
-MetricFunction = Callable[[int, Array], float | None]  # (model index, accumulated sums) -> metric value
+MetricFunction = Callable[[int, Array], Any]  # (model index, accumulated sums) -> metric value, or None if undefined
 
 
 def draw_differences(buckets: Array, partitions: Sequence[Array], compute_metric: MetricFunction) -> Array:
@@ -19,13 +22,13 @@ def draw_differences(buckets: Array, partitions: Sequence[Array], compute_metric
 
     `buckets` (M, B, size) holds the metric sums of M models on random groups of rows, and `partitions` holds those
     (M, size) on each partition. Rows of one partition are not independent, and few partitions give a noisy estimate, so
-    the wider of the two resulting distributions is returned.
+    the wider of the two resulting distributions is returned. Without partitions, the metric may be a vector.
     """
     by_rows = _resample_buckets(buckets, compute_metric)
     by_partitions = _leave_partitions_out(partitions, compute_metric)
     if not len(by_rows) or not len(by_partitions):
         return by_rows
-    return max(by_rows, by_partitions, key=lambda draws: np.ptp(np.quantile(draws, (0.025, 0.975))))
+    return max(by_rows, by_partitions, key=lambda draws: np.ptp(np.quantile(draws, INTERVAL)))
 
 
 def _resample_buckets(buckets: Array, compute_metric: MetricFunction) -> Array:
@@ -48,10 +51,10 @@ def _leave_partitions_out(partitions: Sequence[Array], compute_metric: MetricFun
         return np.empty(0)
     error = math.sqrt((count - 1) * np.var(np.array(others)))
     draws = np.random.default_rng(0).standard_t(count - 1, DRAWS // 2)
-    return difference + error * np.concatenate([draws, -draws])
+    return np.asarray(difference + error * np.concatenate([draws, -draws]))
 
 
-def _subtract(sums: Array, compute_metric: MetricFunction) -> float | None:
+def _subtract(sums: Array, compute_metric: MetricFunction) -> Any:
     first = compute_metric(0, sums[0])
     second = compute_metric(1, sums[1])
     return None if first is None or second is None else first - second
