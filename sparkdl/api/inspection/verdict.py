@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from sparkdl._text import format_table
+from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.storage.records import stringify_non_finite
 
 __all__ = ["Verdict"]
@@ -38,7 +39,8 @@ class Verdict:
         beats_baseline: Whether the model is better by more than chance explains. On n rows, the loss or the task's
             primary metric must be lower by a share of 6/n (at least 0.1%, at most 10%), or the accuracy or the AUC
             higher by 1.5/sqrt(n). Masks and tags also need a higher mean IoU or F1 score, and a classifier that
-            `is_constant` needs that AUC or a loss that is 3% lower. None without a baseline.
+            `is_constant` needs that AUC or a loss that is 3% lower. None without a baseline, and on fewer than 10
+            validation rows, or 6 for a language model.
         leaks: Feature columns that nearly determine the label on their own: predicting a row's label from another
             row with the same or an adjacent value removes 95% of the error of guessing, and 75% on the validation rows.
             The check covers numbers, categories and times in models with several columns.
@@ -100,6 +102,8 @@ class Verdict:
     @property
     def _summary(self) -> str:
         """One sentence with the finding and the rows that it rests on."""
+        if self.baseline and self.beats_baseline is None and self.split == "valid" and self.rows < MIN_ROWS:
+            return f"no verdict: too few validation rows ({self.rows}). Validate on at least {MIN_ROWS}"
         finding = {True: "beats the baseline", False: "does not beat the baseline", None: "has no baseline"}
         rows = f"{self.units or self.rows:,} {'validation' if self.split == 'valid' else 'training'} {self.unit}"
         if self.is_by_time:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._stopping import get_stop_request
+from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
@@ -36,6 +37,7 @@ LOSS_MARGINS = (0.001, 0.1)
 INT8_MARGIN = 0.02  # int8 raised the loss of an untuned language model by 0.9 %, and that of the tuned one by 0.2 %
 SCORES = ("accuracy", "auc")
 MAX_NAMED_LEAKS = 5
+MIN_COMPUTED_ROWS = 6  # the fewest with which a sign test reaches 95 %
 STALE_LOSS_SHARE = 0.25  # of the baseline's loss
 
 
@@ -53,7 +55,8 @@ def add_verdict(
     """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged.
 
     `is_changed` says that the parameters have changed since the last validation, and `divided` that a worker may be
-    unable to hold them all. `compute` replaces the comparison.
+    unable to hold them all. `compute` replaces the comparison with one that has several observations per row, such as
+    the tokens of an answer, and so needs fewer rows.
     """
     if trained.stop_reason == INTERRUPTED:
         return trained
@@ -69,6 +72,9 @@ def add_verdict(
         request.abort_if_cancelled(e)
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
         return trained
+    if verdict.split == "valid" and verdict.rows < (MIN_COMPUTED_ROWS if compute else MIN_ROWS):
+        verdict = replace(verdict, beats_baseline=None, is_constant=False)
+        verdict = replace(verdict, warnings=tuple(_list_warnings(verdict, trained.data.spec.label_name)))
     for warning in verdict.warnings:
         log.warning("%s", warning)
     return replace(trained, verdict=replace(verdict, warnings=(*group_warnings, *verdict.warnings)))
