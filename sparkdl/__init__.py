@@ -17,6 +17,7 @@ __version__ = "0.8.0"
 
 if TYPE_CHECKING:
     from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
+    from sparkdl.api.inspection.comparison import compare
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
@@ -39,6 +40,7 @@ __all__ = [
     "Training",
     "__version__",
     "backtest",
+    "compare",
     "fit",
     "from_pretrained",
     "get_partial_result",
@@ -59,6 +61,7 @@ _HOMES = {
     "TrainedModel": "sparkdl.api",
     "Training": "sparkdl.train",
     "backtest": "sparkdl.apps.forecasting.backtest",
+    "compare": "sparkdl.api.inspection.comparison",
     "fit": "sparkdl.api",
     "from_pretrained": "sparkdl.apps.text.hub_models",
     "get_partial_result": "sparkdl.train.interrupt",

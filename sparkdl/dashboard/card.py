@@ -68,6 +68,11 @@ def render_model_card(
     return str(_load_macros().model(prediction, format_names(features), outcome, stop_reason, table))
 
 
+def render_comparison(tables: Mapping[str, Sequence[Sequence[str]]], notes: Sequence[str]) -> str:
+    """Render a comparison of models, given its tables by title. The first row of a table is its header."""
+    return str(_load_macros().comparison(tables, notes))
+
+
 def _describe_status(record: Mapping[str, Any], is_final: bool) -> str:
     status = record["status"]
     elapsed = format_duration(record["seconds"])

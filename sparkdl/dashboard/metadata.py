@@ -47,6 +47,7 @@ def _describe_data(info: DataInfo) -> dict[str, Any]:
         "features_in_all": len(names),
         "training_rows": info.train_rows,
         "validation_rows": info.valid_rows,
+        "validation_checksum": info.checksum.partition("-")[2],
         "refused": info.refused,
         "classes": [str(name)[:80] for name in classes[:MAX_NAMES]],
         "classes_in_all": len(classes),

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import pyarrow as pa
@@ -38,14 +38,16 @@ class ModelReport:
 
     Attributes:
         fits: One dashboard record per fit, with an "evaluation" entry if the model was evaluated on data.
+        comparison: The "tables" and "notes" that compare the fits, or None.
     """
 
     fits: tuple[Mapping[str, Any], ...]
+    comparison: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
     @property
     def html(self) -> str:
         """The report as a self-contained HTML document."""
-        return render_page({"fits": self.fits})
+        return render_page({"fits": self.fits, "comparison": self.comparison})
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the report to an HTML file, replacing any existing file.

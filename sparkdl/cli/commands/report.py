@@ -1,4 +1,9 @@
-"""Compare models in one HTML report: learning curves, final metrics and the hyperparameters that differ."""
+"""Compare models in one HTML report: learning curves, final metrics and the hyperparameters that differ.
+
+  sparkdl report tuned base --data test.csv
+
+With --data, it also prints the models' metrics on those rows, and their differences from the first with 95 % intervals.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +14,40 @@ from typing import Any
 
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem
+from sparkdl.api.inspection.comparison import load_comparable_models
 from sparkdl.api.inspection.report import ModelReport
-from sparkdl.cli.command import add_allow_code_option, create_parser, import_allowed_modules
+from sparkdl.cli._engine import has_url, is_spark_requested
+from sparkdl.cli.command import (
+    add_allow_code_option,
+    add_master_option,
+    add_reader_options,
+    create_parser,
+    import_allowed_modules,
+    start_session,
+)
+from sparkdl.cli.commands.evaluate import _open_data
 from sparkdl.cli.saving import REPORT
 from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.errors import ConfigError
+
+# The checksums of equal rows also differ if the models read other columns.
+VALIDATION_NOTE = "The fits had different validation rows or columns, so their validation metrics may mislead."
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl report`."""
     parser = create_parser(__doc__, prog="sparkdl report")
     _add_arguments(parser)
+    add_master_option(parser)
     return parser.parse_args(argv)
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("models", nargs="+", metavar="MODEL", help="model folder or report.html file")
     parser.add_argument("--output", default="report.html", metavar="FILE", help="file to write (default: report.html)")
+    parser.add_argument("--data", metavar="TEST", help="file, folder or table of labeled rows to compare the models on")
+    parser.add_argument("--label", metavar="COLUMN", help="label column of --data (default: the one in training)")
+    add_reader_options(parser)
     add_allow_code_option(parser)
 
 
@@ -37,11 +59,37 @@ def run(args: argparse.Namespace) -> int:
 
 def _write_report(args: argparse.Namespace) -> str:
     import_allowed_modules(args.allow_code)
+    tables, notes = ({}, []) if args.data is None else _compare_on_data(args)
     fits: list[dict[str, Any]] = []
     for path in args.models:
         fits += [{**fit, "name": _derive_model_display_name(path)} for fit in _read_training_runs_from_report(path)]
-    ModelReport(tuple({**fit, "number": i} for i, fit in enumerate(fits, 1))).save(args.output)
+    if _differ_in_validation_rows(fits):
+        notes.append(VALIDATION_NOTE)
+        if not tables:
+            print(f"{VALIDATION_NOTE} Pass --data TEST to compare the models on the same rows.")
+    comparison = {"tables": list(tables.items()), "notes": notes} if tables or notes else None
+    ModelReport(tuple({**fit, "number": i} for i, fit in enumerate(fits, 1)), comparison=comparison).save(args.output)
     return str(args.output)
+
+
+def _compare_on_data(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
+    """Print the comparison of the models on --data, and return its tables and notes."""
+    if len(args.models) < 2 or any(path.endswith(".html") for path in args.models):
+        raise ConfigError(f"--data needs two or more model folders; got {args.models}. Pass those, or omit --data.")
+    on_spark = is_spark_requested(args.master) or has_url(args.models)
+    spark = start_session("sparkdl report", args.master) if on_spark else None
+    named = {_derive_model_display_name(path): path for path in args.models}
+    models = load_comparable_models(named if len(named) == len(args.models) else args.models, args.label)
+    comparison = sparkdl.compare(models, _open_data(args, next(iter(models.values())), spark))
+    print(f"{comparison}\n")
+    return comparison.format_tables(), list(comparison.notes)
+
+
+def _differ_in_validation_rows(fits: Sequence[dict[str, Any]]) -> bool:
+    described = [(fit.get("about") or {}).get("data", {}) for fit in fits]
+    validated = [data for data in described if data.get("validation_rows")]
+    checksums = {data.get("validation_checksum") for data in validated} - {None, ""}  # older reports have none
+    return len(checksums) > 1 or len({data["validation_rows"] for data in validated}) > 1
 
 
 def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:

@@ -20,6 +20,21 @@ function displayName(fit, fits) {
   return fits.filter((each) => nameWithNetwork(each) === name).length > 1 ? `${name} ${fit.number}` : name;
 }
 
+/** The tables and notes of `sparkdl report`. The first row of a table is its header. */
+function testSetPanel() {
+  const root = h("section", { class: "card verdict test-set" });
+  const table = ([name, [head, ...rows]]) => [h("h2", {}, name), h("div", { class: "scroll tall" }, h("table", {},
+    h("thead", {}, h("tr", {}, head.map((cell) => h("th", { scope: "col" }, cell)))),
+    h("tbody", {}, rows.map(([first, ...cells]) => h("tr", {}, h("th", { scope: "row" }, first), cells.map((cell) => h("td", {}, cell)))))))];
+  return {
+    root,
+    show(_, __, { comparison }) {
+      root.hidden = !comparison;
+      if (comparison) root.replaceChildren(...comparison.notes.map((text) => h("p", {}, text)), ...comparison.tables.flatMap(table));
+    },
+  };
+}
+
 /** `choose` is called with the number of the fit that the user selects. */
 function comparePanel(choose) {
   const root = h("section", { class: "card compare" });

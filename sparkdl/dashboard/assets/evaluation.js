@@ -1,18 +1,23 @@
 // Evaluation panels: confusion matrix, calibration, feature importance and worst predictions.
 
+const MAX_HEADER_CHARS = 36; // of all class names together; longer ones are numbered, and the columns show the numbers
+const MAX_NARROW_CLASSES = 10; // a larger confusion matrix takes the width of the page
+
 /** Counts by actual class (rows) and predicted class (columns), shaded by row fraction. */
 function confusionTable({ classes, confusion, unit = "rows" }) {
+  const isNumbered = classes.join("").length > MAX_HEADER_CHARS && classes.some((name) => name.length > 2);
+  const breakable = (name) => name.split(/(?<=_)/).map((part) => [part, h("wbr")]);
   const line = (counts, i) => {
     const all = counts.reduce((sum, count) => sum + count, 0);
-    return h("tr", {}, h("th", { scope: "row" }, classes[i]), counts.map((count, j) => {
+    return h("tr", {}, h("th", { scope: "row" }, breakable(classes[i])), isNumbered ? h("th", {}, h("b", {}, i + 1)) : "", counts.map((count, j) => {
       const share = all ? count / all : 0;
       const kind = i === j ? "right" : "wrong";
       const text = `${count} of ${all} ${unit} of ${classes[i]} were predicted as ${classes[j]}`;
       return h("td", { class: kind, title: text, style: `--share:${Math.round(100 * Math.sqrt(share))}%` }, count || "");
     }));
   };
-  const head = h("tr", {}, h("th", {}, "actual \\ predicted"), classes.map((name) => h("th", { scope: "col" }, name)));
-  return h("table", { class: "confusion" }, h("thead", {}, head), h("tbody", {}, confusion.map(line)));
+  const head = h("tr", {}, h("th", { colspan: isNumbered ? 2 : 1 }, "actual \\ predicted"), classes.map((name, i) => h("th", { scope: "col", title: name }, isNumbered ? h("b", {}, i + 1) : name)));
+  return h("table", { class: `confusion${isNumbered ? " numbered" : ""}${classes.length > MAX_NARROW_CLASSES ? " wide" : ""}` }, h("thead", {}, head), h("tbody", {}, confusion.map(line)));
 }
 
 /** Plot points [x, y, rows] against the ideal diagonal. */

@@ -1,0 +1,214 @@
+"""Comparison of models on one test set, with a paired interval for each difference."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._text import format_names, format_table
+from sparkdl._typing import Array, Label
+from sparkdl.api.frames import convert_frame
+from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
+from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.sources import is_spark_frame, read_rows
+from sparkdl.dashboard.card import render_comparison
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.train import MetricSet
+from sparkdl.train.callbacks.monitor import HIGHER_IS_BETTER, LOWER_IS_BETTER, get_metric_direction
+from sparkdl.train.metrics import F1, Accuracy, ConfusionMatrix, Precision, Recall
+
+if TYPE_CHECKING:
+    from sparkdl.api.inference.inputs import Dataset
+
+__all__ = ["Comparison", "compare"]
+
+CLASS_METRICS = (Precision(), Recall(), F1())
+
+ModelOrFolder = TrainedModel | str | os.PathLike[str]
+Models = Mapping[str, ModelOrFolder] | Sequence[ModelOrFolder]
+
+
+@dataclass(frozen=True, repr=False)
+class Comparison:
+    """The metrics of several models on the same rows. Returned by `compare`; it prints, and renders in a notebook.
+
+    Attributes:
+        rows: Number of rows that all models were scored on.
+        metrics: Values by model and metric. "f1" is the mean over the classes that occur or that the model predicts.
+        differences: By model after the first and by metric: the "difference", which is its value minus the first
+            model's, the ends "low" and "high" of the 95 % interval, and the "finding". That is "better" or "worse" (or
+            "different", for a metric without a direction), "within the noise" if the interval includes 0, or "too few
+            rows" on fewer than 10.
+        per_class: The "precision", "recall", "f1" and "support" by model and class. The support is the weighted number
+            of rows, or of a tagger's words. Without classes, each model's entry is empty.
+        notes: Sentences about excluded rows and about classes that a model lacks.
+    """
+
+    rows: int
+    metrics: Mapping[str, Mapping[str, float]]
+    differences: Mapping[str, Mapping[str, Mapping[str, Any]]]
+    per_class: Mapping[str, Mapping[Label, Mapping[str, float]]]
+    notes: tuple[str, ...]
+
+    def __repr__(self) -> str:
+        tables = (f"{title}\n{format_table(rows)}" for title, rows in self.format_tables().items())
+        return "\n\n".join([*tables, *self.notes])
+
+    def _repr_html_(self) -> str:
+        return render_comparison(self.format_tables(), self.notes)
+
+    def format_tables(self) -> dict[str, list[list[str]]]:
+        """Return the header and the rows of each table, by title."""
+        first = next(iter(self.metrics))
+        rows = [[name, *(f"{own[name]:.4g}" for own in self.metrics.values())] for name in self.metrics[first]]
+        tables = {f"Metrics on {self.rows:,} test rows": [["metric", *self.metrics], *rows]}
+        for model, differences in self.differences.items():
+            cells = ("{difference:+.3g}", "{low:+.3g} to {high:+.3g}", "{finding}")
+            rows = [[name, *(cell.format_map(each) for cell in cells)] for name, each in differences.items()]
+            tables[f"{model} minus {first}"] = [["metric", "difference", "95 % interval", f"{model} is"], *rows]
+        if classes := self.per_class[first]:
+            columns = [(model, metric.name) for model in self.metrics for metric in CLASS_METRICS]
+            rows = [["class", "support", *(f"{model} {name}" for model, name in columns)]]
+            for label, scores in classes.items():
+                values = (f"{self.per_class[model][label][name]:.3f}" for model, name in columns)
+                rows.append([str(label), f"{scores['support']:,.8g}", *values])
+            tables["Metrics per class"] = rows
+        return tables
+
+
+def compare(models: Models, data: Dataset, *, label: str | None = None) -> Comparison:
+    """Evaluate models on the same labelled rows, and estimate the uncertainty of their differences from the first.
+
+    The metrics are the task's primary one and those that all models have, and for classes also accuracy and F1. Classes
+    are matched by name. A model gives probability 0 to a class that it lacks, and rows of a class that all models lack
+    are excluded. Perplexities are per token of the first model, so the tokenizers may differ.
+
+    The intervals come from a paired bootstrap over 100 random groups of rows. They assume independent rows, and do
+    not include the variation between training runs.
+
+    Args:
+        models: Two or more models or saved folders, as a list or by name. They share a task, which has a label column
+            or is text generation.
+        data: A frame, an RDD or a path with the features of all models. Local files are read into memory.
+        label: The label column. Defaults to that of the models, ignoring those of `from_pretrained`.
+
+    Returns:
+        Each model's metrics, also per class, and their differences with 95 % intervals.
+
+    Raises:
+        ConfigError: If there are fewer than two models, or their task, labels or classes cannot be compared.
+        DataError: If the data is invalid, or no row has a label that a model knows.
+
+    Example:
+        >>> import pandas as pd
+        >>> import sparkdl
+        >>> rows = pd.DataFrame({"x": range(-50, 50), "noise": [0, 1] * 50, "side": ["left"] * 50 + ["right"] * 50})
+        >>> models = {name: sparkdl.fit(rows[[name, "side"]], "mlp", label="side") for name in ("noise", "x")}
+        >>> sparkdl.compare(models, rows).differences["x"]["accuracy"]["finding"]
+        'better'
+    """
+    from sparkdl.api.inspection.paired_sums import MultiModelEvaluator  # it imports PySpark
+
+    named = load_comparable_models(models, label)
+    first, *others = loaded = list(named.values())
+    shared = [metric for metric in first.metrics if all(metric in model.metrics for model in others)]
+    # F1 comes last, where `_score_classes` reads its sums.
+    last = (Accuracy(), F1()) if first.classes else ()
+    wanted = dict.fromkeys(m for m in (*shared, first._task.primary_metric) if m not in (*last, ConfusionMatrix()))
+    evaluator = MultiModelEvaluator.from_models(loaded, (*wanted, *last), first.data.evaluation_spec, "compare")
+    # Rows that look equal to the first model may differ in the features of another.
+    evaluator = replace(evaluator, separates_copies=True)
+    ((buckets, _, unknown),) = evaluator.evaluate_tables([_read_examples(loaded, data, evaluator.columns)])
+    if not buckets[0, :, 1].any():
+        raise DataError(f"compare needs known labels; got none, and {unknown:,} others. Spell them as in training.")
+    totals = dict(zip(named, buckets.sum(axis=1), strict=True))
+    metric_set = evaluator.metric_sets[0]
+    metrics = {name: _compute_metrics(metric_set, total) for name, total in totals.items()}
+    differences = {name: dict(_subtract(metric_set, buckets[[i, 0]])) for i, name in enumerate(named) if i}
+    classes = evaluator.targets.classes
+    per_class = {name: dict(_score_classes(classes, total)) for name, total in totals.items()}
+    notes = [f"{unknown:,} rows are excluded, because no model knows their label."] if unknown else []
+    for name, model in named.items():
+        if lacked := [str(each) for each in classes if each not in model.classes]:
+            notes.append(f"{name} lacks the classes {format_names(lacked)}, so any rows of those count as its errors.")
+    return Comparison(int(buckets[0, :, 2].sum()), metrics, differences, per_class, tuple(notes))
+
+
+def load_comparable_models(models: Models, label: str | None) -> dict[str, TrainedModel]:
+    """Return the models of `compare` by name, with one label column. Raise ConfigError if they are not comparable."""
+    if isinstance(models, list | tuple):
+        models = {f"model {i}" if isinstance(m, TrainedModel) else str(m): m for i, m in enumerate(models, 1)}
+    if not isinstance(models, Mapping) or len(models) < 2:
+        raise ConfigError(f"compare takes a list or a dict of two or more models; got {models!r}. Call evaluate.")
+    named = {str(name): m if isinstance(m, TrainedModel) else load(m) for name, m in models.items()}
+    first = next(iter(named.values()))
+    for model in named.values():
+        _check_comparable(first, model)
+    labels = {m.data.spec.label for m in named.values() if m.data.train_rows} or {first.data.spec.label}
+    if label is None and len(labels) > 1:
+        raise ConfigError(f"Compared models must share a label; got {sorted(map(str, labels))}. Pass one as label.")
+    column: Any = label or labels.pop()
+    return {name: m if m.data.spec.label == column else m._with_label(column) for name, m in named.items()}
+
+
+def _check_comparable(first: TrainedModel, model: TrainedModel) -> None:
+    task = model._task
+    # The remaining metrics depend on each model's own encoding of the rows, or on neighboring rows.
+    if not (task.needs_label_column or task.primary_metric.name == "perplexity"):
+        raise ConfigError(f"compare needs a label column or answers; got the task {task.name!r}. Call evaluate.")
+    goals = [(m._task.name, m.targets, m._task.describe_view(m.data)) for m in (first, model)]
+    if goals[0] != goals[1] or (model.classes and {*model.classes}.isdisjoint(first.classes)):
+        got = " and ".join(f"{m._task.name} {list(m.classes or m.targets)[:5] or ''}".strip() for m in (first, model))
+        raise ConfigError(f"Compared models must share the task, and the targets or a class; got {got}. Call evaluate.")
+
+
+def _read_examples(models: Sequence[TrainedModel], data: Any, names: Sequence[str]) -> Any:
+    """Return the examples as a Spark DataFrame, or as an Arrow table with `names`, the columns of all models."""
+    first = models[0]
+    examples = first._task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
+    if is_spark_frame(examples):
+        from sparkdl.api.inference.spark import rename_inputs_to_training_names
+
+        for model in models:
+            examples = rename_inputs_to_training_names(examples, model.data, names)
+        return examples
+    columns: dict[str, Any] = {}
+    for model in reversed(models):
+        if batches := list(read_rows(examples, model.data, labelled=True)):
+            table = pa.Table.from_batches(batches)
+            columns |= zip(table.column_names, table.columns, strict=True)
+    return pa.table(columns)
+
+
+def _compute_metrics(metric_set: MetricSet, sums: Array) -> dict[str, float]:
+    """Return the scalar metrics. The loss is left out, because each model may define it differently."""
+    return {name: value for name, value in metric_set.results(sums).items() if name != "loss" and not np.ndim(value)}
+
+
+def _subtract(metric_set: MetricSet, buckets: Array) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each metric's entry of `Comparison.differences`, given the sums (2, B, size) of a model and the first."""
+
+    def compute_vector(_: int, sums: Array) -> Array | None:
+        return np.array([*_compute_metrics(metric_set, sums).values()]) if sums[1] else None
+
+    own, reference = (_compute_metrics(metric_set, sums) for sums in buckets.sum(axis=1))
+    intervals = np.quantile(draw_differences(buckets, [], compute_vector), INTERVAL, axis=0)
+    for name, (low, high) in zip(own, intervals.T.tolist(), strict=True):
+        finding = "different" if low > 0 or high < 0 else "within the noise"
+        if buckets[0, :, 2].sum() < MIN_ROWS:
+            finding = "too few rows"
+        elif finding == "different" and name.startswith(HIGHER_IS_BETTER + LOWER_IS_BETTER):
+            finding = "better" if get_metric_direction(name) * low > 0 else "worse"
+        yield name, {"difference": own[name] - reference[name], "low": low, "high": high, "finding": finding}
+
+
+def _score_classes(classes: Sequence[Label], sums: Array) -> Iterator[tuple[Label, dict[str, float]]]:
+    """Yield each class's entry of `Comparison.per_class`, from sums that end with those of `F1`."""
+    counts = sums[len(sums) - 3 * len(classes) :].reshape(3, len(classes)).T.tolist()
+    for label, (hits, predicted, actual) in zip(classes, counts, strict=True):
+        yield label, {m.name: m.score(hits, predicted, actual) for m in CLASS_METRICS} | {"support": actual}
