@@ -195,6 +195,11 @@ def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tupl
         )
     if not layer.ceil_mode:
         return win, win.pads
+    # A single window that overhangs the padded input is cut to it, so that memory does not grow with the window.
+    padded = (n + sum(pads) for n, pads in zip(in_shape, win.pads, strict=False))
+    spans = zip(padded, win.kernel, win.stride, win.dilation, strict=True)
+    kernel, stride = zip(*((n, n) if d == 1 and 0 < k - n < s else (k, s) for n, k, s, d in spans), strict=True)
+    win = win._replace(kernel=kernel, stride=stride)
     axes = zip(in_shape, win.dilated_kernel_size, win.stride, win.pads, strict=False)
     rows, cols = ((lo, hi + _compute_ceil_mode_padding(n + lo, hi, k, s)) for n, k, s, (lo, hi) in axes)
     return win._replace(pads=(rows, cols)), win.pads

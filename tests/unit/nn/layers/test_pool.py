@@ -184,6 +184,19 @@ def test_matches_torch(options: dict[str, Any], size: tuple[int, int], kind: str
     np.testing.assert_allclose(got, channels_last(dx.numpy()), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.usefixtures("blocks")
+def test_a_window_far_larger_than_its_input_covers_it_once() -> None:
+    x = RNG.standard_normal((2, 7, 5, 3))
+    for layer, expected, dx in [
+        (MaxPool2D(10**6, ceil_mode=True), x.max((1, 2)), x == x.max((1, 2), keepdims=True)),
+        (AvgPool2D(10**6, ceil_mode=True), x.mean((1, 2)), 1 / 35),
+        (AvgPool2D(10**6, None, 1, ceil_mode=True, count_include_pad=True), x.sum((1, 2)) / 63, 1 / 63),
+    ]:
+        y, got = run(layer, x)
+        np.testing.assert_allclose(y, expected[:, None, None])
+        np.testing.assert_allclose(got, dx)
+
+
 @each_size
 @pytest.mark.parametrize("op", ["MaxPool", "AveragePool"])
 @within(
