@@ -20,6 +20,8 @@ from sparkdl.pretrained.source import HUB_NAME, ModelSource
 
 log = logging.getLogger(__name__)
 
+HEADS = {"text": "texts", "image": "images", "chat": ANSWERS}  # by modality; a tagger reads the files of "texts"
+
 
 def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
     """Archive the job's local and Hub encoders. Return the archive's URI, or None if the job has no such encoder.
@@ -30,14 +32,15 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
         ConfigError: If a local folder holds no usable model.
     """
     models = []
-    for name, revision in _list_encoders(job):
+    for name, revision, is_network in _list_encoders(job):
         is_folder = os.path.isdir(os.path.expanduser(name))
         if not is_folder and not HUB_NAME.fullmatch(name):
             continue
         files: dict[str, bytes] = {}
         try:
             source = ModelSource(name, revision, _contents=files)
-            load_from_source(source, head=ANSWERS * (read_architecture(name, revision or "").modality == "chat"))
+            head = HEADS[read_architecture(name, revision or "").modality]
+            load_from_source(source, head=head * (is_network or head == ANSWERS))
         except (ConfigError, MissingDependencyError) as e:
             if is_folder and isinstance(e, ConfigError):
                 raise
@@ -47,8 +50,8 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
     return write_archive(staging_dir, models).as_uri() if models else None
 
 
-def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None]]:
-    """List the names and revisions without building the configuration, whose code may exist only on the nodes."""
+def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None, bool]]:
+    """List each name, revision and whether it is the network, without the configuration's code, which may be absent."""
     table = upgrade_keys(parse_file(job.conf) if getattr(job, "conf", None) else {})
     for text in getattr(job, "set", ()):
         apply_override(table, text, {}, "")
@@ -57,7 +60,7 @@ def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None]]:
     named = [(str(kind["encoder"]), str(kind.get("revision", "")) or None) for kind in kinds if kind.get("encoder")]
     model = table["model"] if isinstance(table.get("model"), dict) else {"name": table.get("model", DEFAULT)}
     if names_pretrained_model(str(model.get("name", DEFAULT))):
-        return [(str(model["name"]), str(model.get("revision", "")) or None)]
+        return [(str(model["name"]), str(model.get("revision", "")) or None, True)]
     if not named and reads_image_folder(job) and "image" not in table["data"]:
-        return [(DEFAULT_ENCODER, None)]
-    return list(dict.fromkeys(named))
+        return [(DEFAULT_ENCODER, None, False)]
+    return [(*each, False) for each in dict.fromkeys(named)]

@@ -46,6 +46,15 @@ def test_a_local_folder_travels_with_the_submission(monkeypatch: pytest.MonkeyPa
     np.testing.assert_array_equal(shipped.encode(TEXTS), original.encode(TEXTS))
 
 
+def test_a_network_is_shipped_whatever_modules_it_lists() -> None:
+    shutil.copytree(GOLDEN / "bert", "reranker")
+    Path("reranker/modules.json").write_text('[{"path": "", "type": "sentence_transformers.models.Transformer"}]')
+    Path("job.toml").write_text('model = "reranker"\n')
+    assert stage_encoders(train.parse_args(["job.toml"]), Path.cwd()) is not None
+    with pytest.raises(ConfigError, match=r"modules\.json"):
+        stage("reranker")
+
+
 def test_a_hub_model_keeps_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {path.name: path.read_bytes() for path in (GOLDEN / "bert").iterdir()}
     write_archive(tmp_path, [ShippedModel("owner/bert", None, "abc123", files)])
