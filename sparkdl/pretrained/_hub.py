@@ -14,7 +14,10 @@ from sparkdl.errors import ConfigError
 from sparkdl.pretrained._extra import import_optional_module
 
 TIMEOUT_S = 10
-FIRST_FILE = "config.json"
+RETRIES = {"retry_on_status_codes": 429, "retry_on_exceptions": ()}  # without a connection, the cache answers at once
+CONFIG = "config.json"
+ADAPTER_CONFIG = "adapter_config.json"
+FIRST_FILES = (CONFIG, ADAPTER_CONFIG)  # every model has one of them
 CACHE_ERRORS = (errno.EACCES, errno.EROFS, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
 
 
@@ -50,7 +53,7 @@ class HubModel:
         if files is not None and (filename not in files or self._failure is None):
             return filename in files
         cached = self._look_up(filename, self.commit)
-        if cached is None:  # as opposed to a path, or the marker of a file that does not exist
+        if cached is None and filename != ADAPTER_CONFIG:  # None is neither a path nor the marker of a missing file
             self.gaps.append(filename)
         return isinstance(cached, str)
 
@@ -64,7 +67,7 @@ class HubModel:
             return Path(self._look_up(filename, self.commit))
         download = import_optional_module("huggingface_hub").hf_hub_download
         try:
-            if filename == FIRST_FILE:
+            if filename in FIRST_FILES:
                 # This records the branch's commit in the cache, which then works offline without the saved listing.
                 with suppress(OSError):
                     download(self.name, filename, revision=self._requested)
@@ -82,18 +85,22 @@ class HubModel:
     @cached_property
     def _listing(self) -> dict[str, Any]:
         """The model's commit, and its file names if they are known."""
-        hub = import_optional_module("huggingface_hub")
-        try:
-            info = hub.HfApi().model_info(self.name, revision=self._requested, timeout=TIMEOUT_S)
+        http = import_optional_module("huggingface_hub.utils")
+        url = f"{_get_constants().ENDPOINT}/api/models/{self.name}"
+        url += f"/revision/{quote(self._requested, safe='')}" if self._requested else ""
+        try:  # HfApi.model_info would not wait out a rate limit
+            response = http.http_backoff("GET", url, headers=http.build_hf_headers(), timeout=TIMEOUT_S, **RETRIES)
+            http.hf_raise_for_status(response)
+            info = response.json()
+            listing = {"commit": info["sha"], "files": [file["rfilename"] for file in info["siblings"]]}
         except Exception as e:  # the types of network errors depend on the version of huggingface_hub
             self._failure = e
             with suppress(OSError, ValueError):
-                if listing := self._find_cached_listing():
-                    return listing
+                if cached := self._find_cached_listing():
+                    return cached
             raise self._build_error("the file list", e) from e
-        listing = {"commit": info.sha, "files": [file.rfilename for file in info.siblings]}
         with suppress(OSError):  # the cache may be read-only
-            for revision in (self._requested or "main", info.sha):
+            for revision in (self._requested or "main", info["sha"]):
                 saved = self._get_listing_path(revision)
                 saved.parent.mkdir(parents=True, exist_ok=True)
                 saved.write_bytes(json.dumps(listing).encode())
@@ -104,10 +111,13 @@ class HubModel:
         for saved_as in (revision, "main"):  # earlier releases did not save a listing under its commit
             with suppress(OSError, ValueError):
                 listing = dict(json.loads(self._get_listing_path(saved_as).read_bytes()))
-                if revision in (saved_as, listing["commit"]) and self._look_up(FIRST_FILE, listing["commit"]):
+                if revision in (saved_as, listing["commit"]) and self._find_first_file(listing["commit"]):
                     return listing
-        path = self._look_up(FIRST_FILE, revision)
-        return {"commit": Path(path).parent.name, "files": None} if isinstance(path, str) else None
+        path = self._find_first_file(revision)
+        return {"commit": Path(path).parent.name, "files": None} if path else None
+
+    def _find_first_file(self, revision: str) -> str | None:
+        return next((path for name in FIRST_FILES if isinstance(path := self._look_up(name, revision), str)), None)
 
     def _get_listing_path(self, revision: str) -> Path:
         return Path(_get_constants().HF_ASSETS_CACHE, "sparkdl", quote(f"{self.name}@{revision}", safe="") + ".json")
@@ -118,13 +128,23 @@ class HubModel:
     def _build_error(self, filename: str, error: Exception) -> ConfigError:
         causes = (error, error.__cause__)
         revision = f" at revision {self._requested!r}" if self._requested else ""
-        if {getattr(getattr(e, "response", None), "status_code", None) for e in causes} & {401, 403, 404}:
+        status = max(getattr(getattr(e, "response", None), "status_code", 0) for e in causes)
+        is_listed = self._failure is None
+        if type(error).__name__ == "GatedRepoError" or (status in (401, 403) and is_listed):
+            return ConfigError(
+                f"The model {self.name!r} is gated, and the Hugging Face Hub denies access (HTTP {status}). Accept its "
+                "terms on its page, and set HF_TOKEN to a token of that account that may read gated models."
+            )
+        if status in (401, 403, 404):
             return ConfigError(
                 f"The encoder {self.name!r} is not a local folder and was not found on the Hugging Face Hub{revision}. "
                 "Check the name, or set HF_TOKEN for a private or gated model."
             )
         problem = f"Cannot download {filename} of the encoder {self.name!r}{revision} from the Hugging Face Hub"
         alternative = "or pass a folder with the model, on this machine or on shared storage such as HDFS."
+        if status:
+            reason = "a rate limit. Set HF_TOKEN for a higher one, try" if status == 429 else "an error. Try"
+            return ConfigError(f"{problem}, which answers HTTP {status}, {reason} again later, {alternative}")
         cache = _get_constants().HF_HUB_CACHE
         if local := next((e for e in causes if isinstance(e, OSError) and e.errno in CACHE_ERRORS), None):
             return ConfigError(
