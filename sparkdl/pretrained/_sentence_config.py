@@ -176,11 +176,13 @@ def _check_configs(configs: Options) -> None:
             _check_keys(configs.get(filename, {}), filename, DENSE_KEYS, VECTOR_VALUES)
 
 
-def _check_keys(options: Options, filename: str, free: Collection[str], fixed: Mapping[str, Any]) -> None:
+def _check_keys(
+    options: Options, filename: str, free: Collection[str], fixed: Mapping[str, Any], fix: str = "Choose another model"
+) -> None:
     """Reject each option that is set, unless it is in `free` or has the value in `fixed`."""
     for key, value in options.items():
         if key not in free and value not in (None, {}, fixed.get(key)):
-            raise InvalidValueError(f"{key}={value!r} in {filename} is not supported. Choose another model")
+            raise InvalidValueError(f"{key}={value!r} in {filename} is not supported. {fix}")
 
 
 def _describe_mean_pooling(width: int) -> Options:

@@ -1,12 +1,24 @@
-"""The supported language models: how a transformers configuration and its tensors map to `TextDecoder`."""
+"""The supported language models: how their files in transformers map to `TextDecoder` and to its generation."""
 
 from __future__ import annotations
 
+from typing import Any
+
+from sparkdl.nn.generation import TOP_K
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE
+from sparkdl.pretrained._chat_config import GENERATION_CONFIG, PLAIN_TOKENIZER, _list_special_tokens
+from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import Architecture, Config, TensorMapping, require_supported_options
 
 ANSWERS = "answers"  # the `Encoder.head` of a language model
+EMBEDDINGS = "model.embed_tokens.weight"
+OUTPUTS = "lm_head.weight"
+OMITTED_OPTIONS = ("auto_map", "additional_special_tokens")  # which could override tokenizer.json
+TEMPLATE_DEFAULTS = {  # which make transformers render a template as `ChatFormat` does
+    "enable_thinking": "{% set enable_thinking = enable_thinking | default(false) %}\n",
+    "strftime_now": "{% set strftime_now = undefined %}\n",
+}
 LLAMA_3_SCALING = ("factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
 DENSE_MODULES = {
     "qkv": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
@@ -46,13 +58,27 @@ def build_decoder(config: Config) -> tuple[TextDecoder, list[TensorMapping]]:
     return net, _map_tensors(net)
 
 
+def describe_generation(configs: Config, max_new_tokens: int, temperature: float) -> dict[str, Any]:
+    """Return a language model's configurations, with which the default calls of transformers generate as it does."""
+    options = {key: value for key, value in configs[TOKENIZER_CONFIG].items() if key not in OMITTED_OPTIONS}
+    template = options["chat_template"]
+    lines = [line for name, line in TEMPLATE_DEFAULTS.items() if name in template and line not in template]
+    options |= PLAIN_TOKENIZER | _list_special_tokens(options) | {"chat_template": "".join(lines) + template}
+    options |= {"clean_up_tokenization_spaces": False, "split_special_tokens": False}
+    stops = configs[GENERATION_CONFIG]["eos_token_id"]
+    generation = {"eos_token_id": stops, "pad_token_id": stops[0], "max_new_tokens": int(max_new_tokens)}
+    generation["do_sample"] = bool(temperature)  # a pipeline samples unless it is told not to
+    generation |= {"temperature": float(temperature), "top_k": TOP_K} if temperature else {}
+    return {**configs, TOKENIZER_CONFIG: options, GENERATION_CONFIG: generation}
+
+
 def _map_tensors(net: TextDecoder) -> list[TensorMapping]:
     mappings = [
-        TensorMapping(TOKEN_TABLE, ("model.embed_tokens.weight",)),
+        TensorMapping(TOKEN_TABLE, (EMBEDDINGS,)),
         TensorMapping("norm/gamma", ("model.norm.weight",)),
     ]
     if not net.tied:
-        mappings.append(TensorMapping("head/E", ("lm_head.weight",)))
+        mappings.append(TensorMapping("head/E", (OUTPUTS,)))
     norms = NORM_MODULES | HEAD_NORM_MODULES if net.head_norms else NORM_MODULES
     head_counts = net.heads, net.key_heads, net.key_heads
     for i in range(net.depth):

@@ -31,11 +31,12 @@ from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained import heads
 from sparkdl.pretrained._chat_config import build_chat_format
+from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, ROUND_OFFSET, describe_stretching
 from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
-from sparkdl.pretrained.chat import ChatFormat
+from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
 from sparkdl.pretrained.decoders import ANSWERS, DECODERS, build_decoder
 from sparkdl.pretrained.images import ImageProcessor, describe_processor
 from sparkdl.pretrained.source import WEIGHTS
@@ -50,8 +51,6 @@ from sparkdl.storage.tensors import select_and_strip_prefix
 
 log = logging.getLogger(__name__)
 
-CONFIG = "config.json"
-ADAPTER_CONFIG = "adapter_config.json"
 FORMAT_VERSION = 1
 LORA_RANK = 8
 TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
@@ -318,11 +317,16 @@ class Encoder:
         config = self.configs[CONFIG]
         body = to_transformers(self._dequantize_weights(), self.tensor_mappings)
         body |= {name: value for name, value in self.pooler.items() if not name.startswith("pooler.")}
+        if self.head == "words":
+            encode = load_tokenizer(cast(Tokenizer, self.processor).definition).encode
+            if encode(["a", "a"], is_pretokenized=True).ids != encode("a a").ids:
+                log.warning("%s was trained without add_prefix_space. In transformers, join its words by spaces", path)
         tensors = heads.name_tensors(config, self.head, body, output)
         self._publish(os.fspath(path), heads.describe_head(config, self.head, output), tensors, overwrite)
 
     def _publish(self, path: str, config: Mapping[str, Any], tensors: Mapping[str, Array], overwrite: bool) -> None:
         configs = {**self.configs, CONFIG: {key: config[key] for key in config if key not in ("dtype", "torch_dtype")}}
+        configs.pop(ADAPTER_CONFIG, None)  # the weights include that adapter
         if isinstance(self.processor, Tokenizer):  # a stored encoder may have been trained without these options
             applied = {key: getattr(self.processor, key) for key in ("truncation_side", "split_special_tokens")}
             configs[TOKENIZER_CONFIG] = configs[TOKENIZER_CONFIG] | applied

@@ -101,8 +101,9 @@ def read_output_layer(config: Config, head: str, tensors: dict[str, Array]) -> O
 def describe_head(config: Config, head: str, output: OutputLayer) -> dict[str, Any]:
     """Return the config.json of a model with this head."""
     names = list(map(str, output.labels))
-    if _read_labels(config, len(names)) == output.labels:  # which restores repeated names
-        names = [config.get("id2label", {}).get(str(i), name) for i, name in enumerate(names)]
+    given = config.get("id2label", {})
+    if len(given) == len(names) and _read_labels(config, len(names)) == output.labels:  # which restores repeated names
+        names = [given.get(str(i), name) for i, name in enumerate(names)]
     family = ARCHITECTURES[config["model_type"]].model_class.removesuffix("Model")
     kept = {key: value for key, value in config.items() if key not in ("num_labels", "_num_labels")}
     labels: dict[str, Any] = {"id2label": dict(enumerate(names)), "label2id": {name: i for i, name in enumerate(names)}}
@@ -120,7 +121,8 @@ def name_tensors(config: Config, head: str, body: Mapping[str, Array], output: O
 
 def _read_labels(config: Config, count: int) -> tuple[Label, ...]:
     """Return the class names, or the indices if the names are placeholders. A repeated name gets its index."""
-    names = [str(config.get("id2label", {}).get(str(i), f"LABEL_{i}")) for i in range(count)]
+    given = config.get("id2label", {})  # of another head if an adapter has replaced that
+    names = [str(given.get(str(i), f"LABEL_{i}") if len(given) == count else i) for i in range(count)]
     if list(map(str, config.get(TYPED_LABELS, ()))) == names:
         return tuple(config[TYPED_LABELS])
     if all(name in (f"LABEL_{i}", str(i)) for i, name in enumerate(names)):

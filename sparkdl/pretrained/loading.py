@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
+
+import numpy as np
 
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import PretrainedName
@@ -18,21 +21,36 @@ from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
 from sparkdl.pretrained import _dinov2, _sentence_config, heads, timm
 from sparkdl.pretrained._chat_config import read_chat_files
+from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
+from sparkdl.pretrained.adapters import describe_adapted_model, merge_adapter
 from sparkdl.pretrained.architectures import ARCHITECTURES, Architecture
 from sparkdl.pretrained.chat import load_tokenizer
-from sparkdl.pretrained.decoders import ANSWERS, DECODERS
-from sparkdl.pretrained.encoder import CONFIG, Encoder
+from sparkdl.pretrained.decoders import ANSWERS, DECODERS, EMBEDDINGS, OUTPUTS
+from sparkdl.pretrained.encoder import Encoder
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, from_transformers
 from sparkdl.resources import available_memory
 
+log = logging.getLogger(__name__)
+
 FAMILIES = ARCHITECTURES | DECODERS
 WEIGHT_COPIES = 2  # that the driver holds at least: the loaded weights, and the parameter vector
 CHAT_LENGTH = 1024  # the default max_length of a language model
 MIN_LENGTH = 3  # two special tokens and one of the text
+BUFFERS = r".*\.(position_ids|token_type_ids|inv_freq|num_batches_tracked)$"
+VIT_MODULES = {  # their names in transformers 5, which only adapters store, and in checkpoints
+    r"^layers\.(\d+)\.mlp\.fc1": r"layers.\1.intermediate.dense",
+    r"^layers\.(\d+)\.mlp\.fc2": r"layers.\1.output.dense",
+    r"^layers\.": "encoder.layer.",
+    r"\.attention\.q_proj": ".attention.attention.query",
+    r"\.attention\.k_proj": ".attention.attention.key",
+    r"\.attention\.v_proj": ".attention.attention.value",
+    r"\.attention\.o_proj": ".attention.output.dense",
+}
+PRETRAINING_LAYERS = r"(cls|lm_head|vocab_\w+|pooler)\.|embeddings\.mask_token"
 
 
 def load(
@@ -45,6 +63,7 @@ def load(
 ) -> Encoder:
     """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, MPNet, ResNet, ViT or DINOv2 model as an encoder.
 
+    The folder may hold a LoRA adapter of PEFT, which is merged into its base model.
     Only JSON, vocabulary and safetensors files are read. No code of the model is run. A classifier loses its head, with
     a warning; `sparkdl.from_pretrained` keeps the head.
 
@@ -120,6 +139,8 @@ def _load_encoder(
     body, _ = architecture.build(configs[CONFIG])
     if isinstance(body, TextDecoder) and head == ANSWERS:
         return _load_language_model(source, configs, body, max_length)
+    if isinstance(body, TextDecoder) and source._has(_sentence_config.MODULES):
+        raise InvalidValueError("embeddings of Llama and Qwen models are not supported. Choose a model such as E5")
     if isinstance(body, TextDecoder):
         raise InvalidValueError("it is a language model. Pass it to sparkdl.fit as the network, or to from_pretrained")
     if head:
@@ -136,9 +157,9 @@ def _load_encoder(
         image_net = ImageEncoder(body, processor.size, mean, std)
         image_net.out_shape((processor.size, processor.size, 3))  # checks the size
         encoder = Encoder(source.name, "", image_net, processor, configs, head=head)
-    tensors = {
-        _normalize_tensor_name(name, architecture.prefix): value for name, value in source.read_weights().items()
-    }
+    rename = functools.partial(_normalize_tensor_name, prefix=architecture.prefix)
+    tensors = {rename(name): value for name, value in source.read_weights().items()}
+    merge_adapter(source, tensors, rename)
     for folder in sorted({_get_folder(mapping.sources[0]) for mapping in encoder.tensor_mappings} - {""}):
         tensors |= {folder + name: value for name, value in source.read_weights(folder=folder).items()}
     if configs[CONFIG]["model_type"] == "dinov2":
@@ -147,6 +168,7 @@ def _load_encoder(
     weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
     pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", _dinov2.MASK_TOKEN))}
     source._warn_of_offline_gaps()
+    _warn_of_unused_tensors(source, configs[CONFIG], tensors)
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler, output_layer=output_layer)
 
 
@@ -156,8 +178,7 @@ def _load_language_model(
     max_length = max_length or min(CHAT_LENGTH, net.positions)
     if max_length > net.positions:
         raise InvalidValueError(f"max_length must be at most the model's {net.positions} positions; got {max_length}")
-    specs = net.declare_params((max_length,))
-    nbytes = 4 * sum(math.prod(spec.shape) for spec in specs.values())
+    nbytes = 4 * sum(math.prod(spec.shape) for spec in net.declare_params((max_length,)).values())
     with suppress(OSError):  # the platform does not report free memory
         if WEIGHT_COPIES * nbytes > (free := available_memory()):
             raise ConfigError(
@@ -167,9 +188,29 @@ def _load_language_model(
     definition, chat_configs = read_chat_files(source, configs[CONFIG])
     if (size := load_tokenizer(definition).get_vocab_size()) > net.vocabulary:
         raise InvalidValueError(f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
+    tensors = source.read_weights()
+    if net.tied and EMBEDDINGS in tensors:  # an adapter may change only one of the two
+        tensors.setdefault(OUTPUTS, tensors[EMBEDDINGS])
+    merge_adapter(source, tensors)
+    if net.tied and EMBEDDINGS in tensors and not np.array_equal(tensors[OUTPUTS], tensors[EMBEDDINGS]):
+        configs[CONFIG]["tie_word_embeddings"] = False
+        net = replace(net, tied=False)
     encoder = Encoder(source.name, "", net, Tokenizer(definition, max_length), configs | chat_configs, head=ANSWERS)
-    weights = from_transformers(source.read_weights(), encoder.tensor_mappings, specs)
+    weights = from_transformers(tensors, encoder.tensor_mappings, net.declare_params((max_length,)))
+    _warn_of_unused_tensors(source, configs[CONFIG], [name for name in tensors if name != OUTPUTS])
     return replace(encoder, revision=source.revision, weights=weights)
+
+
+def _warn_of_unused_tensors(source: ModelSource, config: dict[str, Any], names: Iterable[str]) -> None:
+    """Report the tensors that are left over. A declared head is either used, or reported by `warn_of_dropped_head`."""
+    harmless = BUFFERS if config["model_type"] in DECODERS else f"{BUFFERS}|{PRETRAINING_LAYERS}"
+    expected = harmless + r"|(pre_)?classifier\." * bool(heads.find_head(config))
+    if unused := sorted(name for name in names if not re.match(expected, name)):
+        log.warning(
+            "%s stores %d tensors that its architecture does not use (%s), so its outputs may differ from those of "
+            "the model that was saved. Check config.json",
+            *(source.name, len(unused), ", ".join(unused[:3] + ["..."] * (len(unused) > 3))),
+        )
 
 
 def _normalize_tensor_name(name: str, prefix: str) -> str:
@@ -178,13 +219,17 @@ def _normalize_tensor_name(name: str, prefix: str) -> str:
     This handles timm models, models with a task head and early BERT checkpoints.
     """
     name = timm.convert_tensor_name(name).removeprefix(prefix)
+    for pattern, replacement in VIT_MODULES.items():
+        name = re.sub(pattern, replacement, name)
     return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
 
 
 def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
     """Read config.json, check that the architecture is supported, and return the configurations by file name."""
+    adapted = describe_adapted_model(source._adapter)
     if (config := source.read_json(CONFIG)) is None:
         raise InvalidValueError(f"the model has no {CONFIG}. Check the model's name or folder")
+    config |= adapted
     if config.get("architecture") in timm.RESNETS:
         return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config, image_size=image_size), strict=True))
     if config.get("model_type") not in FAMILIES:
@@ -199,7 +244,7 @@ def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
     others = [name for name in config.get("architectures") or () if not name.endswith("ForCausalLM")]
     if config["model_type"] in DECODERS and others:
         raise InvalidValueError(f"a Llama or Qwen model must generate text; got a {others[0]}. Choose another model")
-    return {CONFIG: config}
+    return {CONFIG: config} | ({ADAPTER_CONFIG: source._adapter} if source._adapter else {})
 
 
 def _read_text_encoder(
@@ -213,7 +258,7 @@ def _read_text_encoder(
     """Build a text encoder without weights, and add the files of its tokenizer and pooling to `configs`."""
     configs |= {} if head else _sentence_config.read_configs(source)
     prompt = _sentence_config.choose_prompt(configs, prompt, body.width)
-    tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length)
+    tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length, head)
     tokenizer = replace(tokenizer, prompt=prompt)
     if (size := tokenizer.vocabulary_size) > body.vocabulary:
         raise InvalidValueError(
@@ -225,7 +270,9 @@ def _read_text_encoder(
     return Encoder(source.name, "", body, tokenizer, configs, head=head)
 
 
-def _read_tokenizer(source: ModelSource, configs: dict[str, Any], limit: int, max_length: int | None) -> Tokenizer:
+def _read_tokenizer(
+    source: ModelSource, configs: dict[str, Any], limit: int, max_length: int | None, head: str
+) -> Tokenizer:
     """Build the tokenizer for texts of at most `limit` tokens, and add its configuration to `configs`."""
     options = configs[TOKENIZER_CONFIG] = source.read_json(TOKENIZER_CONFIG) or {}
     sentence = configs.get(_sentence_config.SENTENCE_CONFIG, {})
@@ -242,11 +289,15 @@ def _read_tokenizer(source: ModelSource, configs: dict[str, Any], limit: int, ma
     lowercase = bool(sentence.get("do_lower_case"))
     if source._is_legacy:
         return Tokenizer(build_legacy_definition(source, options), max_length, lowercase)
+    # Without a space before every word, transformers cannot give a list of words the tokens of their text.
+    is_new_tagger = head == "words" != heads.find_head(configs[CONFIG])
+    adds_space = is_new_tagger and configs[CONFIG]["model_type"] == "roberta" and source.adds_prefix_space
+    options |= {"add_prefix_space": True} if adds_space else {}
     definition = build_definition(source, options, configs[CONFIG], lowercase)
     return Tokenizer(
         definition,
         max_length,
         truncation_side=options["truncation_side"],
         split_special_tokens=bool(options.get("split_special_tokens")),
-        version=2,
+        version=3 if adds_space else 2,
     )

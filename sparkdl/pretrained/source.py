@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import re
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from safetensors import SafetensorError, deserialize
 
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.pretrained._hub import HubModel
+from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG, HubModel
 from sparkdl.pretrained.shipped import find_shipped_model
 from sparkdl.storage.files import Files
 from sparkdl.storage.session import open_session_filesystem
@@ -30,11 +31,14 @@ OUTPUT_CONFIGS = (
     "config_sentence_transformers.json",
     "tokenizer_config.json",
 )
+TOKENIZER_PARTS = ("chat_template.jinja", "special_tokens_map.json", "added_tokens.json")
 FLOAT_TYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 
 
 class ModelSource:
     """Reads a model's files on demand. All downloads come from the same commit.
+
+    The files that the folder of a PEFT adapter lacks are those of its base model.
 
     Args:
         name: A local folder, a folder on a store, or else a model name on the Hub.
@@ -46,6 +50,7 @@ class ModelSource:
     ) -> None:
         self.name = name
         self._is_legacy = _is_legacy  # for checkpoints with version 1 of the text preprocessing
+        self.adds_prefix_space = True  # to a new RoBERTa tagger's text; false for checkpoints with version 2
         self._hub = HubModel(name, revision)
         self._digest = hashlib.sha256()
         self._contents = _contents  # receives the files that are read
@@ -74,11 +79,45 @@ class ModelSource:
         if ".." in Path(filename).parts or Path(filename).is_absolute():
             raise ConfigError(f"The encoder {self.name!r} refers to {filename!r}, which is outside its folder.")
         data = self._fetch(filename)
+        is_own = filename == ADAPTER_CONFIG or (filename in TOKENIZER_PARTS and self._has("tokenizer_config.json"))
+        if data is None and not is_own and self._base:
+            data = self._base._fetch(filename)
         if data is not None and self._is_folder:
             self._digest.update(data)
         if data is not None and self._contents is not None:
             self._contents[filename] = data
         return data
+
+    @cached_property
+    def _adapter(self) -> dict[str, Any]:
+        """The configuration of the model's adapter, which is empty without one."""
+        return dict(self.read_json(ADAPTER_CONFIG) or {})
+
+    @cached_property
+    def _base(self) -> ModelSource | None:
+        """The model that an adapter names, unless its files lie beside the adapter."""
+        if not self._adapter or (self._has(CONFIG) and (self._has(WEIGHTS) or self._has(f"{WEIGHTS}.index.json"))):
+            return None
+        name = self._adapter.get("base_model_name_or_path") or ""
+        try:
+            if not (self._is_folder or HUB_NAME.fullmatch(name)):
+                raise ConfigError("An adapter on the Hub must name a model on the Hub.")
+            base = ModelSource(name, self._adapter.get("revision"))
+            if base._adapter:
+                raise ConfigError("A base model must not have an adapter of its own.")
+        except ConfigError as e:
+            raise ConfigError(
+                f"The adapter {self.name!r} needs its base model {name!r}. {e} Correct base_model_name_or_path in "
+                f"{ADAPTER_CONFIG}, or put the base model's files beside the adapter."
+            ) from e
+        return base
+
+    def _has(self, filename: str) -> bool:
+        if self._shipped is not None:
+            return filename in self._shipped.files
+        if self._store is not None:
+            return self._store.exists(f"{self.name.rstrip('/')}/{filename}")
+        return (self._folder / filename).is_file() if self._is_folder else self._hub.is_available(filename)
 
     def _open_store(self) -> Files:
         """Return the file system of a URL, or of an absolute path on Spark's default file system."""
@@ -95,8 +134,7 @@ class ModelSource:
         if self._shipped is not None:
             return self._shipped.files.get(filename)
         if self._store is not None:
-            url = f"{self.name.rstrip('/')}/{filename}"
-            return self._store.read_bytes(url) if self._store.exists(url) else None
+            return self._store.read_bytes(f"{self.name.rstrip('/')}/{filename}") if self._has(filename) else None
         path = self._folder / filename if self._is_folder else self._hub.download(filename)
         return path.read_bytes() if path is not None and path.is_file() else None
 
@@ -110,8 +148,8 @@ class ModelSource:
 
     def _read_added_json(self, filename: str) -> dict[str, Any]:
         """Parse an optional file that version 1 of the text preprocessing neither read, hashed nor downloaded."""
-        is_online_or_cached = self._is_folder or self._shipped is not None or self._hub.is_available(filename)
-        return {} if self._is_legacy or not is_online_or_cached else dict(self.read_json(filename) or {})
+        is_available = self._has(filename) or (self._base and self._base._has(filename))
+        return {} if self._is_legacy or not is_available else dict(self.read_json(filename) or {})
 
     def _describe_offline_gaps(self) -> str:
         return f" {self._hub.describe_gaps()}" if self._hub.gaps else ""
@@ -123,7 +161,7 @@ class ModelSource:
     def read_weights(self, *, folder: str = "") -> dict[str, Array]:
         """Read all floating-point tensors as float32, from one safetensors file or from several shards.
 
-        `folder` is a subfolder of the model, such as "2_Dense/".
+        `folder` starts the file's path: a subfolder of the model, such as "2_Dense/", or "adapter_".
         """
         if (data := self.read(folder + WEIGHTS)) is not None:
             return self._parse_weights(folder + WEIGHTS, data)

@@ -137,6 +137,26 @@ def run_transformers(model: Any, processor: Any, values: list[Any], max_length: 
     return output.last_hidden_state[:, 0] if model.config.model_type != "resnet" else output.pooler_output.flatten(1)
 
 
+def run_pipeline(folder: Path, task: str, values: list[Any], labels: Any, **options: Any) -> Any:
+    """Return the scores (N, labels) of transformers' pipeline, which must find every weight in the folder."""
+    import transformers
+
+    kind = {"text": "Sequence", "image": "Image"}[task]
+    _, report = getattr(transformers, f"AutoModelFor{kind}Classification").from_pretrained(
+        folder, output_loading_info=True
+    )
+    assert not any(report.values())
+    pillow = {}
+    if task == "image":
+        values = [Image.open(io.BytesIO(value)) for value in values]
+        options["top_k"] = len(labels)
+        pillow["image_processor"] = transformers.AutoImageProcessor.from_pretrained(folder, backend="pil")
+    else:
+        options |= {"top_k": None, "truncation": True, "max_length": 32}
+    answers = transformers.pipeline(f"{task}-classification", str(folder), **pillow)(values, **options)
+    return np.array([[{each["label"]: each["score"] for each in row}[str(k)] for k in labels] for row in answers])
+
+
 if __name__ == "__main__":
     write_language_model("llama", GOLDEN / "llama")
     inputs = {"bert": TEXTS, "resnet": make_images()}

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
+from dataclasses import replace
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.embeddings import get_encoder
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.apps.text.generation import get_chat_kind
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.pretrained.adapters import serialize_adapters
+from sparkdl.pretrained.decoders import describe_generation
 from sparkdl.pretrained.encoder import publish_model
 from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, SINGLE_LABEL, OutputLayer
 from sparkdl.storage.tensors import select_and_strip_prefix
+
+log = logging.getLogger(__name__)
+
+QWEN_SPLIT = r"\\p{L}+|\\p{N}| ?"  # a part of the pattern in Qwen's tokenizer.json
 
 
 def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool, adapter_only: bool) -> None:
@@ -49,12 +57,21 @@ def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool
 def _save_language_model(
     model: Scorer, weights: Mapping[str, Array], path: str, overwrite: bool, adapter_only: bool
 ) -> None:
+    kind = get_chat_kind(model.data.spec)
+    encoder = kind.get_encoder() if adapter_only else get_encoder(model, None)
+    encoder = replace(encoder, configs=describe_generation(encoder.configs, kind.max_new_tokens, kind.temperature))
     if adapter_only:
         (prefix,) = find_encoders(model.model.net, model.data.shape)
-        (encoder,) = model.data.encoders.values()
         publish_model(path, serialize_adapters(encoder, select_and_strip_prefix(prefix, weights)), overwrite)
-    else:
-        get_encoder(model, None).export(path, overwrite)
+        log.warning(
+            "PEFT takes the dtype and the generation settings from the base model. For this model's answers, load the "
+            'adapter with dtype="float32", and set module.generation_config = GenerationConfig.from_pretrained(%r)',
+            path,
+        )
+        return
+    encoder.export(path, overwrite)
+    if encoder.configs["config.json"]["model_type"] == "qwen2" and QWEN_SPLIT not in encoder.chat_format.definition:
+        log.warning("AutoTokenizer splits text by Qwen's rules, unlike %s. Load it with PreTrainedTokenizerFast", path)
 
 
 def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:

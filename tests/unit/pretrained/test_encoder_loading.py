@@ -3,10 +3,13 @@
 import hashlib
 import json
 import pickle
+import re
 import shutil
 import threading
+import time
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -45,7 +48,10 @@ def hub(folder, tmp_path, monkeypatch):
             ).encode()
             if "/resolve/" in self.path:
                 body = (folder / self.path.rpartition("/")[2]).read_bytes()
-            self.send_response(200 if "tiny/bert" in self.path else 404)
+            status, headers = server.answer(self.command, self.path) or (200 if "tiny/bert" in self.path else 404, {})
+            self.send_response(status)
+            for key, value in headers.items():
+                self.send_header(key, value)
             self.send_header("X-Repo-Commit", COMMIT)
             self.send_header("ETag", hashlib.sha256(body).hexdigest())
             if self.command == "GET" and self.path.endswith(".safetensors"):
@@ -59,6 +65,7 @@ def hub(folder, tmp_path, monkeypatch):
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.weight_bytes, url = None, f"http://127.0.0.1:{server.server_port}"
+        server.answer = lambda method, path: None  # or a status and its headers
         template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
         monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         monkeypatch.setattr(constants, "ENDPOINT", url)
@@ -85,6 +92,59 @@ def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub):
     np.testing.assert_allclose(pretrained.load("tiny/bert").encode(TEXTS), EXPECTED["bert"], atol=1e-5)
     with pytest.raises(ConfigError, match="Check the driver's connection"):
         pretrained.load("tiny/other")
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """Record the pauses of huggingface_hub instead of taking them."""
+    seconds = []
+    clock = SimpleNamespace(**vars(time) | {"sleep": seconds.append})
+    monkeypatch.setattr("huggingface_hub.utils._http.time", clock)
+    return seconds
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limited", ["GET /api/models", "HEAD /tiny.*safetensors", "GET /tiny.*safetensors"])
+def test_a_rate_limit_is_waited_out(hub, waits, limited):
+    answers = iter([(429, {"RateLimit": '"api";r=0;t=40'})] * 2)
+    hub.answer = lambda method, path: re.match(limited, f"{method} {path}") and next(answers, None)
+    assert pretrained.load("tiny/bert").revision == COMMIT
+    assert max(waits) >= 40
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("part", "status", "code", "message"),
+    [
+        ("/api/models", 429, "", "429, a rate limit"),
+        ("/resolve/", 429, "", "429, a rate limit"),
+        ("/api/models", 503, "", "HTTP 503"),
+        ("/resolve/", 401, "GatedRepo", "is gated.*Accept its terms.*HF_TOKEN"),
+        ("/resolve/", 403, "", "is gated.*may read gated"),
+        ("/api/models", 403, "GatedRepo", "is gated"),
+        ("/api/models", 401, "", "not found"),
+    ],
+)
+def test_a_refusal_of_the_hub_names_its_cause(hub, waits, part, status, code, message):
+    hub.answer = lambda method, path: part in path and (status, {"X-Error-Code": code})
+    with pytest.raises(ConfigError, match=message):
+        pretrained.load("tiny/bert")
+
+
+@pytest.mark.parametrize(
+    ("name", "is_reported"),
+    [
+        ("encoder.layer.2.output.dense.bias", True),
+        ("classifier.weight", True),  # which config.json does not declare
+        ("cls.predictions.bias", False),
+        ("embeddings.position_ids", False),
+    ],
+)
+def test_a_stored_tensor_that_is_not_used_is_reported(folder, caplog, name, is_reported):
+    path = folder / "model.safetensors"
+    path.write_bytes(to_safetensors({**from_safetensors(path.read_bytes()), name: np.ones(2, np.float32)}))
+    pretrained.load(folder)
+    assert [name in message for message in caplog.messages] == [True] * is_reported
 
 
 def go_offline(hub, monkeypatch):
@@ -125,6 +185,23 @@ def test_a_fit_resumes_offline_and_the_model_cache_alone_is_enough(hub, monkeypa
     assert "may differ" not in caplog.text
     shutil.rmtree(tmp_path / "HF_ASSETS_CACHE")
     assert pretrained.load("tiny/bert").revision == COMMIT
+
+
+@pytest.mark.long
+def test_an_adapter_on_the_hub_finds_its_base_model_also_offline(hub, folder, monkeypatch):
+    base = pretrained.load("tiny/bert")
+    shutil.rmtree(folder)
+    folder.mkdir()
+    config = {"peft_type": "LORA", "base_model_name_or_path": "tiny/bert", "lora_alpha": 2}
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+    module = "base_model.model.encoder.layer.0.attention.output.dense"
+    tensors = {f"{module}.lora_A.weight": np.ones((1, 16)), f"{module}.lora_B.weight": np.ones((16, 1))}
+    (folder / "adapter_model.safetensors").write_bytes(to_safetensors(tensors))
+    hub.answer = lambda method, path: path.endswith("models/tiny/bert") and (500, {})  # so its saved listing applies
+    online = pretrained.load("tiny/bert-lora")
+    go_offline(hub, monkeypatch)
+    for each in (online, pretrained.load("tiny/bert-lora")):
+        np.testing.assert_allclose(each.weights["block_0/out/W"], base.weights["block_0/out/W"] + 2)
 
 
 def test_a_cache_that_cannot_be_written_is_named(hub, folder, monkeypatch):

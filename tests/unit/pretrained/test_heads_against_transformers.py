@@ -1,18 +1,16 @@
 """Classifiers, rerankers and taggers come from transformers and return to it with the same answers."""
 
-import io
 import json
 import logging
 
 import numpy as np
 import pandas as pd
 import pytest
-from PIL import Image
 
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.errors import ConfigError
-from tests.support.pretrained import TEXT_KINDS, TEXTS, make_images, write_classifier, write_model
+from tests.support.pretrained import TEXT_KINDS, TEXTS, make_images, run_pipeline, write_classifier, write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
@@ -20,26 +18,6 @@ IMAGE_KINDS = ["vit", "dinov2", "resnet"]
 TOPICS = ["refund", "card", "fee"]
 TAGS = ["O", "B-X", "I-X"]
 QUIET = {"workers": 1, "training": {"dashboard": False}, "callbacks": [sparkdl.Progress(quiet=True)]}
-
-
-def run_pipeline(folder, task, values, labels, **options):
-    """Return the scores (N, labels) of transformers' pipeline, which must find every weight in the folder."""
-    import transformers
-
-    kind = {"text": "Sequence", "image": "Image"}[task]
-    _, report = getattr(transformers, f"AutoModelFor{kind}Classification").from_pretrained(
-        folder, output_loading_info=True
-    )
-    assert not any(report.values())
-    pillow = {}
-    if task == "image":
-        values = [Image.open(io.BytesIO(value)) for value in values]
-        options["top_k"] = len(labels)
-        pillow["image_processor"] = transformers.AutoImageProcessor.from_pretrained(folder, backend="pil")
-    else:
-        options |= {"top_k": None, "truncation": True, "max_length": 32}
-    answers = transformers.pipeline(f"{task}-classification", str(folder), **pillow)(values, **options)
-    return np.array([[{each["label"]: each["score"] for each in row}[str(k)] for k in labels] for row in answers])
 
 
 def tag_with_transformers(folder, text):
@@ -88,7 +66,7 @@ def test_a_reranker_joins_and_truncates_pairs_as_the_tokenizer_does(kind, tmp_pa
 
 
 @pytest.mark.parametrize("kind", TEXT_KINDS)
-def test_a_finished_tagger_gives_the_probabilities_of_first_tokens(kind, tmp_path):
+def test_a_finished_tagger_gives_the_probabilities_of_first_tokens(kind, tmp_path, caplog):
     write_classifier(kind, "Token", TAGS, tmp_path / "in")
     model = sparkdl.from_pretrained(tmp_path / "in", "text")
     model.save_pretrained(tmp_path / "out")
@@ -97,17 +75,7 @@ def test_a_finished_tagger_gives_the_probabilities_of_first_tokens(kind, tmp_pat
         expected = tag_with_transformers(tmp_path / folder, text)
         np.testing.assert_allclose(model.predict([text])[0], expected, atol=1e-4)
         np.testing.assert_allclose(model.predict([text.split()])[0], expected, atol=1e-4)
-
-
-@pytest.mark.parametrize("kind", [*TEXT_KINDS, *IMAGE_KINDS])
-def test_a_fine_tuned_classifier_leaves_with_its_head(kind, tmp_path):
-    write_model(kind, tmp_path / "base")
-    rows = make_rows(kind, TOPICS)
-    net = {"name": str(tmp_path / "base"), "tune": "full" if kind in ("resnet", "bert") else "lora"}
-    model = sparkdl.fit(rows, net, label="y", epochs=2, lr=1e-3, **QUIET)
-    model.save_pretrained(tmp_path / "out")
-    expected = run_pipeline(tmp_path / "out", name_task(kind), rows["x"].tolist(), model.classes)
-    np.testing.assert_allclose(model.predict(rows), expected, atol=1e-4)
+    assert ("add_prefix_space" in caplog.text) == (kind == "roberta")
 
 
 def test_a_fit_of_a_timm_model_crops_as_its_export_will(tmp_path, caplog):
@@ -124,26 +92,6 @@ def test_a_fit_of_a_timm_model_crops_as_its_export_will(tmp_path, caplog):
     assert "one pixel" not in caplog.text
     sparkdl.from_pretrained(tmp_path / "base", "x").save_pretrained(tmp_path / "finished")
     assert "one pixel" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("kind", "labels", "names"),
-    [
-        ("bert", [100.5, 230.0, 171.5], ["y"]),
-        ("resnet", [100.5, 230.0, 171.5], ["y"]),
-        ("bert", [["a"], ["a", "b"], ["c"]], ["a", "b", "c"]),
-    ],
-    ids=["regression", "uncropped", "tags"],
-)
-def test_other_heads_export_their_scaling_and_activation(kind, labels, names, tmp_path):
-    write_model(kind, tmp_path / "base")
-    rows = make_rows(kind, labels)
-    model = sparkdl.fit(rows, tmp_path / "base", label="y", epochs=1, **QUIET)
-    model.save_pretrained(tmp_path / "out")
-    options = {"function_to_apply": "none"} if kind == "resnet" else {}
-    expected = run_pipeline(tmp_path / "out", name_task(kind), rows["x"].tolist(), names, **options)
-    np.testing.assert_allclose(model.predict(rows), expected, rtol=1e-4)
-    np.testing.assert_allclose(sparkdl.from_pretrained(tmp_path / "out", "x").predict(rows), expected, rtol=1e-4)
 
 
 def test_a_fit_keeps_a_head_that_knows_its_classes_and_reports_any_other(tmp_path, caplog):
