@@ -65,7 +65,6 @@ if TYPE_CHECKING:
     from sparkdl.api.inspection.importance import Importance
     from sparkdl.api.inspection.report import ModelReport
     from sparkdl.apps.recommendation.task import Recommendation
-    from sparkdl.ml.stages import NetworkModel
     from sparkdl.pretrained import Encoder
 
 
@@ -388,7 +387,7 @@ class TrainedModel:
         outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer, flag=flag, spans=spans)
         return transform(df, replace(self._scorer, outputs=outputs.avoid_flag_clash(df.columns)))
 
-    def to_stage(self, **params: Any) -> NetworkModel:
+    def to_stage(self, **params: Any) -> Any:
         """Wrap the model as a stage of a Spark ML pipeline, which is saved with the pipeline.
 
         Args:
@@ -401,11 +400,8 @@ class TrainedModel:
         Raises:
             ConfigError: If the model is a forecaster or a recommender.
         """
-        from sparkdl import ml
-
-        kind = ml.NeuralNetworkClassifier if self._scorer.predicts_probabilities else ml.NeuralNetworkRegressor
-        columns = {"featuresCol": list(self.data.spec.features), "labelCol": self.data.spec.label or "label"}
-        return kind(**columns | params).wrap_model(self, {})
+        self._task.require_single_rows()
+        return EXPORTERS["spark_ml"](self, params)
 
     def forecast(
         self, data: Dataset, *, quantiles: Sequence[float] = (), future: Dataset | None = None, mean: bool = False

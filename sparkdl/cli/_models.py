@@ -34,9 +34,7 @@ def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedMode
     """Load a model. A relative path whose parent folder is missing is taken for a name on the Hub."""
     is_name = HUB_NAME.fullmatch(path) and not os.path.exists(posixpath.dirname(path))
     if is_name or is_transformers_folder(resolve_filesystem(path), path):
-        from sparkdl.apps.text.hub_models import load_finished_model
-
-        return load_finished_model(path, features)
+        return sparkdl.from_pretrained(path, features)
     if features:
         raise ConfigError(f"--features applies to a finished model; {path} names its own columns. Remove the option.")
     return sparkdl.load(path)

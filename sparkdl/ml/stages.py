@@ -11,7 +11,6 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
-from pyspark.ml import Transformer
 from pyspark.ml.linalg import Vector
 from pyspark.ml.util import MLReadable, MLWritable
 from pyspark.sql import DataFrame
@@ -39,11 +38,6 @@ from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.nn import Loss
 from sparkdl.tasks import OutputColumns
-
-
-def accept_models_as_stages() -> None:
-    """Let a Pipeline take a `TrainedModel`, whose `transform` suits it. Saving the pipeline needs `to_stage`."""
-    Transformer.register(TrainedModel)
 
 
 class StagePersistenceMixin(MLReadable[Any], MLWritable):

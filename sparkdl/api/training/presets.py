@@ -67,7 +67,13 @@ RECIPES = LazyRegistry[Callable[..., Preset]](
     }
 )
 BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
-EXPORTERS = LazyRegistry[Callable[..., None]]({"transformers": "sparkdl.apps.text.hub_exports:save_pretrained"})
+EXPORTERS = LazyRegistry[Callable[..., Any]](
+    {
+        "transformers": "sparkdl.apps.text.hub_exports:save_pretrained",
+        "spark_ml": "sparkdl.ml._wrapping:wrap_as_stage",
+        "pipelines": "sparkdl.ml._wrapping:accept_models_as_stages",
+    }
+)
 
 
 def find_hyperparameter_preset(model: ModelConfig) -> Preset | None:

@@ -17,6 +17,7 @@ from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.features import is_pair_model
 from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
@@ -79,30 +80,22 @@ def from_pretrained(
         'Rome'
     """
     with suppress(ImportError):  # a scoring service may lack PySpark
-        from sparkdl.ml.stages import accept_models_as_stages
-
-        accept_models_as_stages()
-    return load_finished_model(os.fspath(name), features, label, revision, max_length)
-
-
-def load_finished_model(
-    name: str, features: Any, label: str | None = None, revision: str = "", max_length: int = 0
-) -> TrainedModel:
-    """Return the model of `from_pretrained`."""
+        EXPORTERS["pipelines"]()
+    name = os.fspath(name)
     config = read_model_config(name, revision)
     modality = FAMILIES[config["model_type"]].modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
-    features = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
+    columns: Any = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
     if modality == "chat":
         require_built_in_task(GENERATION.name)
-        spec = DataSpec(features, label, task=GENERATION.name, target="values")  # type: ignore[arg-type]
+        spec = DataSpec(columns, label, task=GENERATION.name, target="values")
         return _load_language_model(declare_model_columns(spec, name, {"revision": revision, "max_length": max_length}))
     if (head := find_head(config)) is None:
         if others := [each for each in config.get("architectures") or () if not each.endswith("Model")]:
             log.warning("%s predicts embeddings, because the head of a %s is not supported", name, others[0])
         options: dict[str, Any] = {"max_length": max_length} if max_length else {}
-        return _load_embedding_model(features, KINDS_BY_MODALITY[modality](name, "full", revision, **options))
-    spec = DataSpec(features, label or "label", missing=("",), task=TAGGING if head == "words" else None)  # type: ignore[arg-type]
+        return _load_embedding_model(columns, KINDS_BY_MODALITY[modality](name, "full", revision, **options))
+    spec = DataSpec(columns, label or "label", missing=("",), task=TAGGING if head == "words" else None)
     require_built_in_task(spec.task_name)
     options = {"tune": "full", "revision": revision, "max_length": max_length}
     spec = load_encoders(declare_model_columns(spec, name, options), is_finished=True)
@@ -139,7 +132,9 @@ def _load_embedding_model(features: Any, kind: PretrainedKind) -> TrainedModel:
 def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedModel:
     """Return a finished model that reads other columns. A classifier's weights serve one text or a pair."""
     old = model.data
-    spec = replace(old.spec, features=features, columns=dict.fromkeys(features, old.spec.columns[old.spec.features[0]]))
+    spec = replace(
+        old.spec, features=tuple(features), columns=dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
+    )
     info = _describe_columns(spec, old.target_shape, old.labels)
     if len(features) == len(old.spec.features):
         return replace(model, data=info)

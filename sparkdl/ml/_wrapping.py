@@ -1,0 +1,30 @@
+"""A `TrainedModel` as a stage of a pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pyspark.ml import Transformer
+
+from sparkdl.api import TrainedModel
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.ml.classifier import NeuralNetworkClassifier
+from sparkdl.ml.regressor import NeuralNetworkRegressor
+from sparkdl.ml.stages import NetworkModel
+
+
+def wrap_as_stage(model: TrainedModel, params: Mapping[str, Any]) -> NetworkModel:
+    """Return the stage of `TrainedModel.to_stage`."""
+    scorer = Scorer(model.model, model.params, model.data)
+    kind = NeuralNetworkClassifier if scorer.predicts_probabilities else NeuralNetworkRegressor
+    columns: dict[str, Any] = {
+        "featuresCol": list(model.data.spec.features),
+        "labelCol": model.data.spec.label or "label",
+    }
+    return kind(**{**columns, **params}).wrap_model(model, {})
+
+
+def accept_models_as_stages() -> None:
+    """Let a Pipeline take a `TrainedModel`, whose `transform` suits it. Saving the pipeline needs `to_stage`."""
+    Transformer.register(TrainedModel)
