@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 from safetensors.numpy import save
@@ -18,6 +18,8 @@ from safetensors.numpy import save
 from sparkdl import nn
 from sparkdl._compat import check_format_version
 from sparkdl._counting import RowCounter, add_rows, show_count
+from sparkdl._hints import ENCODER_ATTRIBUTES, ENCODING_KEYWORDS, explain_unsupported_keywords
+from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
@@ -156,6 +158,14 @@ class Encoder:
         local = ("_packed_weights", "_network", "_exact")
         return {name: value for name, value in vars(self).items() if name not in local}
 
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if hasattr(type(self), name):  # a property has failed, so raise its error
+                return object.__getattribute__(self, name)
+            raise build_attribute_error("'Encoder' object", name, vars(Encoder), remedy=ENCODER_ATTRIBUTES.get(name))
+
+    @explain_unsupported_keywords(ENCODING_KEYWORDS)
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
 

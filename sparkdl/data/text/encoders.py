@@ -176,7 +176,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
     for number, feature in enumerate(list_pretrained_features(info)):
         name = feature.column.name
         encoder = (
-            _load_column_encoder(name, feature.kind, feature.revision, is_legacy=feature.tokenizer_version == 1)
+            _load_column_encoder(name, feature.kind, feature.revision, feature.tokenizer_version)
             if tensors is None
             else _load_encoder_from_tensors(number, tensors)
         )
@@ -219,12 +219,14 @@ def drop_unread_weights(packing: RowStorageSpec) -> RowStorageSpec:
     return replace(packing, spec=spec, features=replace(packing.features, table=table))
 
 
-def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str, is_legacy: bool = False) -> Encoder:
+def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str, version: int = 0) -> Encoder:
+    """Load a column's encoder. A checkpoint gives the `version` of its tokenizer."""
     from sparkdl.pretrained.loading import load_from_source
     from sparkdl.pretrained.source import ModelSource
 
     try:
-        source = ModelSource(column_kind.encoder, revision or None, _is_legacy=is_legacy)
+        source = ModelSource(column_kind.encoder, revision or None, _is_legacy=version == 1)
+        source.adds_prefix_space = version not in (1, 2)
         encoder = load_from_source(source, **column_kind._get_load_options())
     except ConfigError as e:
         raise EncoderLoadError(str(e)) from e

@@ -2,14 +2,16 @@
 
 import json
 import logging
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 import sparkdl
 from sparkdl import pretrained
-from sparkdl.errors import ConfigError
+from sparkdl.data.text.encoders import restore_encoders
 from tests.support.pretrained import TEXT_KINDS, TEXTS, make_images, run_pipeline, write_classifier, write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -131,7 +133,18 @@ def test_repeated_class_names_are_told_apart_and_restored(tmp_path):
     assert [*json.loads((tmp_path / "out/config.json").read_text())["id2label"].values()] == ["crane", "cat", "crane"]
 
 
-def test_a_model_without_a_head_is_refused_with_the_alternatives(tmp_path):
+def test_a_model_with_another_head_gives_embeddings_and_says_so(tmp_path, caplog):
     write_model("roberta", tmp_path)
-    with pytest.raises(ConfigError, match=r"RobertaForMaskedLM.*sparkdl\.fit.*pretrained\.load"):
-        sparkdl.from_pretrained(tmp_path, "x")
+    actual = sparkdl.from_pretrained(tmp_path, "x").predict(["my card"])
+    np.testing.assert_allclose(actual, sparkdl.pretrained.load(tmp_path).encode(["my card"]), atol=1e-5)
+    assert "RobertaForMaskedLM is not supported" in caplog.text
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_checkpoint_of_a_roberta_tagger_keeps_its_tokenizer(version, tmp_path):
+    write_model("roberta", tmp_path)
+    rows = pa.table({"x": [["my", "card"]] * 4, "y": [["O", "B-A"]] * 4})
+    info = sparkdl.fit(rows, str(tmp_path), label="y", epochs=1, workers=1).data
+    feature = replace(info.preprocess.features[0], tokenizer_version=version)
+    restored = restore_encoders(replace(info, preprocess=replace(info.preprocess, features=(feature,))), None)
+    assert len(restored.encoders["x"].processor.split_words(["my"]).ids) == 4 + (version == 3)

@@ -57,7 +57,7 @@ def untuned():
 
 @pytest.fixture(scope="module")
 def model():
-    return sparkdl.fit(ROWS, LLAMA, label="y", workers=1, epochs=12, optimizer={"lr": 0.02})
+    return sparkdl.fit(ROWS, LLAMA, label="y", valid=ROWS[:12], workers=1, epochs=12, optimizer={"lr": 0.02})
 
 
 @pytest.mark.long
@@ -293,7 +293,7 @@ def test_a_quantized_model_keeps_its_rotation_when_it_is_saved(untuned, tmp_path
         ({"prompt": [[*chat("a"), {"role": "assistant", "content": "d", "weight": 0}]]}, "its own weight"),
         ({"prompt": ["a b c"], "y": [[1, 2]]}, "the answers as strings"),
         ({"prompt": [chat("hi")]}, "Add an answer"),
-        ({"prompt": ["a b c"], "other": ["d e f"], "y": ["a"]}, "one column"),
+        ({"title": ["a b c"], "other": ["d e f"], "y": ["a"]}, "one column"),
         ({"prompt": ["a b c"], "answer": ["d e f"]}, "Name the answers as the label"),
     ],
 )
