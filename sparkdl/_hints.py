@@ -59,6 +59,7 @@ LOADING_KEYWORDS = ENCODING_KEYWORDS | spell_hints(
         "dtype": PRETRAINED_KEYWORDS["torch_dtype"],
         "num_labels id2label label2id problem_type": "sparkdl.fit(data, name, label=...), which trains a new head",
         "task": f"{WITHOUT} the model's head decides the task",
+        "aggregation_strategy grouped_entities": f"{WITHOUT} predict_labels groups the words of each entity",
         "model model_name": "the name as the first argument",
         "max_new_tokens temperature top_k": "model.with_generation(...) or model.predict_top_k(...) after loading",
     }

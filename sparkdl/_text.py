@@ -65,6 +65,7 @@ FOREIGN_NAMES = {
     ),
     "fit": "Trainer SFTTrainer TrainingArguments",
     "data": "train_dataset",
+    "tracking": "mlflow",
     "evaluate": "score",
     "importance": "feature_importances_",
 }

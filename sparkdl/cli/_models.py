@@ -10,11 +10,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import sparkdl
-from sparkdl.api.filesystem import resolve_filesystem
-from sparkdl.api.inference.open_columns import bind_columns
+from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.cli.command import parse_columns
 from sparkdl.data import DataFiles
-from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError
 from sparkdl.train.checkpoint.model_io import is_transformers_folder
 
@@ -32,8 +31,10 @@ def add_model_arguments(parser: argparse.ArgumentParser, *, nargs: str | None = 
 
 def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedModel:
     """Load a model. A relative path whose parent folder is missing is taken for a name on the Hub."""
-    is_name = HUB_NAME.fullmatch(path) and not os.path.exists(posixpath.dirname(path))
-    if is_name or is_transformers_folder(resolve_filesystem(path), path):
+    parent = posixpath.dirname(path)
+    is_name = HUB_NAME.fullmatch(path) and not (os.path.exists(parent) or resolve_filesystem(parent).exists(parent))
+    folder = resolve_read_path(path)
+    if is_name or is_transformers_folder(resolve_filesystem(folder), folder):
         return sparkdl.from_pretrained(path, features)
     if features:
         raise ConfigError(f"--features applies to a finished model; {path} names its own columns. Remove the option.")
@@ -44,7 +45,7 @@ def bind_to_files(
     model: sparkdl.TrainedModel, args: argparse.Namespace, spark: SparkSession | None
 ) -> sparkdl.TrainedModel:
     """Let a finished model find its columns in `args.data`."""
-    if args.features or not is_finished(model.data):
+    if OPEN not in model.data.detected:
         return model
     if spark is None:
         return bind_columns(model, DataFiles(args.data, args.format, args.option))[0]

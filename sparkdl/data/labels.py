@@ -185,7 +185,7 @@ class LabelMap:
             return
         raise DataError(
             f"The labels must be spelled as in the training data, {self.label_preview}; got other spellings. Rename "
-            f"them, such as {renaming}. To train a new head instead, omit weights."
+            f"them, such as {renaming}. A fit without weights trains a new head."
         )
 
     def decode(self, index: Array) -> Array:

@@ -8,13 +8,14 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote, urlsplit
 
 from sparkdl.errors import ConfigError
 from sparkdl.pretrained._extra import import_optional_module
 
 TIMEOUT_S = 10
-RETRIES = {"retry_on_status_codes": 429, "retry_on_exceptions": ()}  # without a connection, the cache answers at once
+# Without a connection, the cache answers at once.
+RETRIES: dict[str, Any] = {"retry_on_status_codes": 429, "retry_on_exceptions": ()}
 CONFIG = "config.json"
 ADAPTER_CONFIG = "adapter_config.json"
 FIRST_FILES = (CONFIG, ADAPTER_CONFIG)  # every model has one of them
@@ -86,18 +87,24 @@ class HubModel:
     def _listing(self) -> dict[str, Any]:
         """The model's commit, and its file names if they are known."""
         http = import_optional_module("huggingface_hub.utils")
-        url = f"{_get_constants().ENDPOINT}/api/models/{self.name}"
+        endpoint = urlsplit(_get_constants().ENDPOINT)
+        # Each retry logs the URL, so a password goes separately.
+        login = endpoint.username and (unquote(endpoint.username), unquote(endpoint.password or ""))
+        url = f"{endpoint._replace(netloc=endpoint.netloc.rpartition('@')[2]).geturl()}/api/models/{self.name}"
         url += f"/revision/{quote(self._requested, safe='')}" if self._requested else ""
+        cached = None
+        with suppress(OSError, ValueError):
+            cached = self._find_cached_listing()
+        options = RETRIES | ({"auth": login} if login else {}) | ({"max_retries": 0} if cached else {})
         try:  # HfApi.model_info would not wait out a rate limit
-            response = http.http_backoff("GET", url, headers=http.build_hf_headers(), timeout=TIMEOUT_S, **RETRIES)
+            response = http.http_backoff("GET", url, headers=http.build_hf_headers(), timeout=TIMEOUT_S, **options)
             http.hf_raise_for_status(response)
             info = response.json()
             listing = {"commit": info["sha"], "files": [file["rfilename"] for file in info["siblings"]]}
         except Exception as e:  # the types of network errors depend on the version of huggingface_hub
             self._failure = e
-            with suppress(OSError, ValueError):
-                if cached := self._find_cached_listing():
-                    return cached
+            if cached:
+                return cached
             raise self._build_error("the file list", e) from e
         with suppress(OSError):  # the cache may be read-only
             for revision in (self._requested or "main", info["sha"]):

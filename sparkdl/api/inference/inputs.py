@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     Dataset: TypeAlias = LocalData | DataFrame | RDD[Any] | tuple[Any, Any]
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
-# A URL, a name with a folder but no space, or a name with the extension of data.
-PATH = re.compile(r"(?i)[a-z][\w+.-]*:/.*|[/~].*/.*|\S*[/\\]\S*|.*\.(csv|tsv|txt|jsonl?|parquet|xlsx?|gz|zip|conllu?)")
+PATH = re.compile(r"[/\\*]|\.\w+$")  # a folder, a pattern or an extension
+MIN_SENTENCE_WORDS = 4  # from which a string is a text, even with such signs
 
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
@@ -85,9 +85,10 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
 def is_one_text(x: Any, info: DataInfo) -> bool:
     """Return whether a string is the input of a model of one text, and not the path of its rows."""
     kind = info.spec.columns.get(info.spec.features[0])
-    if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or PATH.fullmatch(x):
+    if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or re.match(r"\w+:/|[/~]", x):
         return False
-    return is_finished(info) or len(x.split()) > 1
+    words = len(x.split())
+    return words >= MIN_SENTENCE_WORDS or (not PATH.search(x) and (words > 1 or is_finished(info)))
 
 
 def is_pair(value: Any) -> bool:
@@ -112,9 +113,14 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     return list(map(_encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
 
 
-def _encode_png(image: Any) -> bytes:
+def _encode_png(image: Any) -> Any:
+    from PIL import Image, ImageOps
+
+    if not isinstance(image, Image.Image):
+        return image
     file = io.BytesIO()
-    image.convert("RGB").save(file, "PNG", compress_level=0)
+    upright = ImageOps.exif_transpose(image)
+    (upright.convert("RGB") if upright.mode == "CMYK" else upright).save(file, "PNG", compress_level=0)
     return file.getvalue()
 
 

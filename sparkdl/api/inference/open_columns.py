@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
@@ -15,29 +16,36 @@ M = TypeVar("M")
 F = TypeVar("F", bound=Callable[..., Any])
 
 PAIR = ("text", "text_pair")
+OPEN = "open_columns"  # the key in `DataInfo.detected` of a model whose user has named no features
 DEFAULT_FEATURES = {"text": PAIR[:1], "image": ("image",), "chat": ("prompt",)}  # by modality
 
 
 def binds_columns(method: F) -> F:
     """Call a model's method on the result of `bind_columns` for the method's first argument."""
 
+    name = list(inspect.signature(method).parameters)[1]
+
     @functools.wraps(method)
     def call_bound(model: Any, *arguments: Any, **keywords: Any) -> Any:
-        if not arguments:
-            return method(model, **keywords)
-        return method(*bind_columns(model, arguments[0]), *arguments[1:], **keywords)
+        if arguments:
+            return method(*bind_columns(model, arguments[0]), *arguments[1:], **keywords)
+        if name in keywords:
+            model, keywords[name] = bind_columns(model, keywords[name])
+        return method(model, **keywords)
 
     return cast(F, call_bound)
 
 
-def bind_columns(model: M, data: Any) -> tuple[M, Any]:
-    """Return a finished model with default column names as one that reads `data`, and that data or its conversion.
+def bind_columns(model: M, data: Any, features: Any = None) -> tuple[M, Any]:
+    """Return a finished model without named features as one that reads `data`, and that data or its conversion.
+
+    `features` are the columns to read, if the user has named them now.
 
     Raises:
         DataError: If the data lacks those columns, and not exactly one column or pair suits the model.
     """
     info: DataInfo = cast(Any, model).data
-    if not is_finished(info) or info.spec.features not in (PAIR, *DEFAULT_FEATURES.values()):
+    if OPEN not in info.detected or not is_finished(info):
         return model, data
     data = convert_frame(data)
-    return BINDERS["transformers"](model, data), data
+    return BINDERS["transformers"](model, data, features), data

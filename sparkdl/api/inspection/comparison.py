@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,6 +14,8 @@ import pyarrow as pa
 from sparkdl._text import format_names, format_table
 from sparkdl._typing import Array, Label
 from sparkdl.api.frames import convert_frame
+from sparkdl.api.inference.open_columns import bind_columns
+from sparkdl.api.inspection.evaluate import drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.sources import is_spark_frame, read_rows
@@ -115,6 +118,8 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     from sparkdl.api.inspection.paired_sums import MultiModelEvaluator  # it imports PySpark
 
     named = load_comparable_models(models, label)
+    for name, model in named.items():
+        named[name], data = bind_columns(model, data)
     first, *others = loaded = list(named.values())
     shared = [metric for metric in first.metrics if all(metric in model.metrics for model in others)]
     # F1 comes last, where `_score_classes` reads its sums.
@@ -175,14 +180,14 @@ def _read_examples(models: Sequence[TrainedModel], data: Any, names: Sequence[st
         from sparkdl.api.inference.spark import rename_inputs_to_training_names
 
         for model in models:
-            examples = rename_inputs_to_training_names(examples, model.data, names)
+            examples = drop_null_rows(rename_inputs_to_training_names(examples, model.data, names), model.data)
         return examples
     columns: dict[str, Any] = {}
     for model in reversed(models):
         if batches := list(read_rows(examples, model.data, labelled=True)):
             table = pa.Table.from_batches(batches)
             columns |= zip(table.column_names, table.columns, strict=True)
-    return pa.table(columns)
+    return functools.reduce(drop_null_rows, [model.data for model in models], pa.table(columns))
 
 
 def _compute_metrics(metric_set: MetricSet, sums: Array) -> dict[str, float]:

@@ -10,13 +10,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
-from sparkdl.api.sources import is_spark_frame, materialize_shards
+from sparkdl.api.sources import is_spark_frame, materialize_shards, read_rows
 from sparkdl.api.training.copies import has_clusters
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.data import LabelMap, Placement, ShardHandle, ShardReader
+from sparkdl.data import DataInfo, LabelMap, Placement, ShardHandle, ShardReader
+from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
@@ -53,7 +55,22 @@ def sum_over_data_shards(
         The sum (result_size,) of the results, and the number of rows excluded because their label is not a known class.
     """
     examples = scorer._task.make_examples(data, scorer.data.evaluation_spec)
-    return _sum_over_examples(scorer, examples, reducer, result_size, workers)
+    return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, result_size, workers)
+
+
+def drop_null_rows(rows: Any, info: DataInfo) -> Any:
+    """Leave out the rows to which a finished model of texts gives no prediction, because all their inputs are null."""
+    if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):
+        return rows
+    if is_spark_frame(rows):
+        from sparkdl.data.spark.columns import match_columns, quote_name
+
+        rows = match_columns(rows, info.spec.features)
+        return rows.dropna("all", subset=[quote_name(name) for name in info.spec.features if name in rows.columns])
+    batches = list(read_rows(rows, info, labelled=True))
+    table = pa.Table.from_batches(batches) if batches else pa.table({})
+    masks = [table[name].is_valid() for name in info.spec.features if name in table.column_names]
+    return table.filter(np.any(masks, axis=0)) if masks and not np.all(masks) else rows
 
 
 def _sum_over_examples(

@@ -18,6 +18,7 @@ from sparkdl._typing import Label
 from sparkdl.api.autoconfig.short_form import Wishes, complete_call
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.frames import convert_training_frame
+from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
@@ -216,6 +217,8 @@ def fit(
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
     weights = getattr(weights, "trained", weights)  # a Spark ML model
+    if isinstance(weights, TrainedModel) and OPEN in weights.data.detected:
+        weights, data = bind_columns(weights._with_label(label) if isinstance(label, str) else weights, data, features)
     net = identify_base_model(net, weights)
     named = {"label": label, "features": features, "task": task}
     columns = {key: value for key, value in named.items() if value is not None}

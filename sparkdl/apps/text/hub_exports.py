@@ -46,7 +46,7 @@ def save_pretrained(model: Scorer, path: str | os.PathLike[str], overwrite: bool
     if not has_head or model.model.net != build_named_model(model.data, model.data.shape, model.model.out_shape[-1]):
         raise ConfigError(
             "transformers can load only a model whose network is a pretrained model, as in sparkdl.fit(df, "
-            '"distilbert/distilbert-base-uncased", label=...); this model has another head. To save the encoder of a '
+            '"distilbert/distilbert-base-uncased", label=...); this model has no such head. To save the encoder of a '
             "column without the head, call model.get_encoder().export(path). For a PyTorch module, call "
             "model.to_torch().save_pretrained(path)."
         )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +15,7 @@ from sparkdl import nn
 from sparkdl._hints import LOADING_KEYWORDS, explain_unsupported_keywords
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.features import is_pair_model
-from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
+from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, OPEN, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.apps.text.generation import GENERATION
@@ -40,7 +40,7 @@ from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, OutputLayer, find_
 from sparkdl.pretrained.loading import FAMILIES, read_model_config
 from sparkdl.tasks.registry import attach_task, choose_task
 
-log = logging.getLogger(__name__)
+PRETRAINING = re.compile(r"(Model|ForMaskedLM|ForPreTraining)$")  # the classes without the head of a task
 
 
 @explain_unsupported_keywords(LOADING_KEYWORDS)
@@ -81,7 +81,11 @@ def from_pretrained(
     """
     with suppress(ImportError):  # a scoring service may lack PySpark
         EXPORTERS["pipelines"]()
-    name = os.fspath(name)
+    model = _load_finished_model(os.fspath(name), features, label, revision, max_length)
+    return model if features else replace(model, data=replace(model.data, detected={OPEN: True}))
+
+
+def _load_finished_model(name: str, features: Any, label: str | None, revision: str, max_length: int) -> TrainedModel:
     config = read_model_config(name, revision)
     modality = FAMILIES[config["model_type"]].modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
@@ -91,8 +95,11 @@ def from_pretrained(
         spec = DataSpec(columns, label, task=GENERATION.name, target="values")
         return _load_language_model(declare_model_columns(spec, name, {"revision": revision, "max_length": max_length}))
     if (head := find_head(config)) is None:
-        if others := [each for each in config.get("architectures") or () if not each.endswith("Model")]:
-            log.warning("%s predicts embeddings, because the head of a %s is not supported", name, others[0])
+        if others := [each for each in config.get("architectures") or () if not PRETRAINING.search(each)]:
+            raise ConfigError(
+                f"from_pretrained needs a classifier, a language model or an encoder; {name!r} is a {others[0]}. Train "
+                f"a head with sparkdl.fit(df, {name!r}, label=...), or compute embeddings with sparkdl.pretrained.load."
+            )
         options: dict[str, Any] = {"max_length": max_length} if max_length else {}
         return _load_embedding_model(columns, KINDS_BY_MODALITY[modality](name, "full", revision, **options))
     spec = DataSpec(columns, label or "label", missing=("",), task=TAGGING if head == "words" else None)
@@ -132,15 +139,18 @@ def _load_embedding_model(features: Any, kind: PretrainedKind) -> TrainedModel:
 def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedModel:
     """Return a finished model that reads other columns. A classifier's weights serve one text or a pair."""
     old = model.data
+    if features == old.spec.features:
+        return replace(model, data=replace(old, detected={}))
     spec = replace(
         old.spec, features=tuple(features), columns=dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
     )
     info = _describe_columns(spec, old.target_shape, old.labels)
-    if len(features) == len(old.spec.features):
+    keeps_network = model.model.constants or not old.encoders[old.spec.features[0]].head
+    if keeps_network and len(features) == len(old.spec.features):
         return replace(model, data=info)
-    if model.model.constants:
+    if keeps_network:
         raise DataError(
-            f"A quantized model reads {len(old.spec.features)} text(s) per row; got {len(features)}. Name the columns "
+            f"The model reads {len(old.spec.features)} text(s) per row; got {len(features)}. Name the columns "
             "in sparkdl.from_pretrained(name, features=...)."
         )
     net = build_named_model(info, info.shape, model.model.out_shape[-1])

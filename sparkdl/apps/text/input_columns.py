@@ -18,7 +18,7 @@ from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.apps.text.hub_models import rename_features
-from sparkdl.data import DataInfo
+from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
@@ -31,10 +31,9 @@ from sparkdl.errors import DataError
 SAMPLE_ROWS = 100
 
 
-def read_suitable_columns(model: TrainedModel, data: Any) -> TrainedModel:
+def read_suitable_columns(model: TrainedModel, data: Any, features: Any) -> TrainedModel:
     """Return the model with the features that suit `data`. Raise DataError unless one column or pair does."""
-    names = _choose_features(model.data, data)
-    return model if names == model.data.spec.features else rename_features(model, names)
+    return rename_features(model, DataSpec(features).features if features else _choose_features(model.data, data))
 
 
 def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
@@ -52,8 +51,9 @@ def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
     columns = profile_columns(read_sample(rows, count=SAMPLE_ROWS), others or present, rows, path)
     suitable = [column for column in columns if _suits(column, encoder.modality)]
-    if len(suitable) > len(own):  # ids and categories have few words
-        suitable = [column for column in suitable if column.longest_text not in (1, 2)] or suitable
+    # Ids and categories are single words.
+    if len(phrases := [column for column in suitable if column.longest_text != 1]) >= len(own):
+        suitable = phrases
     if not 0 < len(suitable) <= len(own):
         raise DataError(
             f"The model reads {' and '.join(map(repr, own))}, or else the only suitable column{'s' * (own == PAIR)}; "

@@ -17,6 +17,7 @@ from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.api.inspection.comparison import load_comparable_models
 from sparkdl.api.inspection.report import ModelReport
 from sparkdl.cli._engine import has_url, is_spark_requested
+from sparkdl.cli._models import bind_to_files, open_model
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_master_option,
@@ -79,7 +80,9 @@ def _compare_on_data(args: argparse.Namespace) -> tuple[dict[str, Any], list[str
     on_spark = is_spark_requested(args.master) or has_url(args.models)
     spark = start_session("sparkdl report", args.master) if on_spark else None
     named = {_derive_model_display_name(path): path for path in args.models}
-    models = load_comparable_models(named if len(named) == len(args.models) else args.models, args.label)
+    paths = named if len(named) == len(args.models) else dict(zip(args.models, args.models, strict=True))
+    models = load_comparable_models({name: open_model(path, None) for name, path in paths.items()}, args.label)
+    models = {name: bind_to_files(model, args, spark) for name, model in models.items()}
     comparison = sparkdl.compare(models, _open_data(args, next(iter(models.values())), spark))
     print(f"{comparison}\n")
     return comparison.format_tables(), list(comparison.notes)
@@ -96,7 +99,7 @@ def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:
     page = path if path.endswith(".html") else posixpath.join(path, REPORT)
     files = resolve_filesystem(page)
     if not files.exists(page):
-        return [dict(fit) for fit in sparkdl.load(path).report().fits]
+        return [dict(fit) for fit in open_model(path, None).report().fits]
     try:
         return list(extract_embedded_report_data(files.read_bytes(page).decode())["fits"])
     except ValueError as e:

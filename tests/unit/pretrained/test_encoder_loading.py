@@ -113,6 +113,20 @@ def test_a_rate_limit_is_waited_out(hub, waits, limited):
 
 
 @pytest.mark.long
+def test_a_rate_limit_neither_logs_a_password_nor_delays_a_cached_model(hub, waits, monkeypatch, caplog):
+    from huggingface_hub import constants
+
+    pretrained.load("tiny/bert")
+    hub.answer = lambda method, path: (429, {})
+    monkeypatch.setattr(constants, "ENDPOINT", constants.ENDPOINT.replace("//", "//me:made-up@"))
+    assert (pretrained.load("tiny/bert").revision, list(waits)) == (COMMIT, [])
+    with pytest.raises(ConfigError, match="rate limit"):
+        pretrained.load("tiny/other")
+    assert "429" in caplog.text
+    assert "made-up" not in caplog.text
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("part", "status", "code", "message"),
     [

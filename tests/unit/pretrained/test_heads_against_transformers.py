@@ -12,6 +12,7 @@ import pytest
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.data.text.encoders import restore_encoders
+from sparkdl.errors import ConfigError
 from tests.support.pretrained import TEXT_KINDS, TEXTS, make_images, run_pipeline, write_classifier, write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -133,11 +134,14 @@ def test_repeated_class_names_are_told_apart_and_restored(tmp_path):
     assert [*json.loads((tmp_path / "out/config.json").read_text())["id2label"].values()] == ["crane", "cat", "crane"]
 
 
-def test_a_model_with_another_head_gives_embeddings_and_says_so(tmp_path, caplog):
+def test_a_masked_language_model_gives_embeddings_and_another_head_is_refused(tmp_path):
     write_model("roberta", tmp_path)
     actual = sparkdl.from_pretrained(tmp_path, "x").predict(["my card"])
     np.testing.assert_allclose(actual, sparkdl.pretrained.load(tmp_path).encode(["my card"]), atol=1e-5)
-    assert "RobertaForMaskedLM is not supported" in caplog.text
+    config = tmp_path / "config.json"
+    config.write_text(config.read_text().replace("ForMaskedLM", "ForQuestionAnswering"))
+    with pytest.raises(ConfigError, match=r"RobertaForQuestionAnswering.*sparkdl\.fit.*pretrained\.load"):
+        sparkdl.from_pretrained(tmp_path, "x")
 
 
 @pytest.mark.parametrize("version", [2, 3])

@@ -80,19 +80,42 @@ def test_the_only_suitable_column_is_the_input(classifier, named, make, tmp_path
     np.testing.assert_array_equal(classifier.predict(make(tmp_path)), named.predict(ROWS))
 
 
-def test_several_suitable_columns_are_refused(classifier, named):
+def test_several_suitable_columns_are_refused(classifier):
     with pytest.raises(DataError, match=r"got review, title\. Name the input .*features="):
         classifier.predict(ROWS.assign(title=TEXTS))
-    with pytest.raises(DataError, match="'review'"):
-        named.predict(ROWS.rename(columns={"review": "title"}))
+    with pytest.raises(DataError, match="got short, product"):
+        classifier.predict(pd.DataFrame({"short": ["bad", "not good"], "product": ["my card has the fee"] * 2}))
 
 
-@pytest.mark.parametrize("text", ["why", "my card has not arrived", "is 1/2 of the fee wrong?"])
+def test_a_named_column_is_never_replaced(folders, named):
+    model = sparkdl.from_pretrained(folders["classifier"], "text")
+    np.testing.assert_array_equal(model.predict({"text": TEXTS, "text_pair": TEXTS}), named.predict(ROWS))
+    with pytest.raises(DataError, match="'text'"):
+        model.predict(ROWS)
+
+
+def test_every_use_finds_the_column(classifier, named):
+    np.testing.assert_array_equal(classifier.predict(x=ROWS), named.predict(ROWS))
+    metrics = sparkdl.compare([classifier, named], ROWS, label="topic").metrics
+    assert metrics["model 1"] == metrics["model 2"]
+    for options in ({}, {"features": "review"}):
+        assert sparkdl.fit(ROWS, weights=classifier, label="topic", **options, **QUIET).data.spec.features == (
+            "review",
+        )
+
+
+def test_a_row_without_input_is_not_evaluated(named):
+    rows = pd.concat([ROWS, ROWS.assign(review=None)])
+    assert named.evaluate(rows) == named.evaluate(ROWS)
+    assert sparkdl.compare([named, named], rows).rows == len(ROWS)
+
+
+@pytest.mark.parametrize("text", ["why", "my card has not arrived", "is 1/2 of the fee wrong?", "how to read data.csv"])
 def test_one_string_is_one_text(classifier, text):
     np.testing.assert_array_equal(classifier.predict(text), classifier.predict([text]))
 
 
-@pytest.mark.parametrize("path", ["rows.csv", "data/rows", "my rows.parquet"])
+@pytest.mark.parametrize("path", ["rows.csv", "data/rows", "my rows.parquet", "rows.ndjson", "Test Data/rows"])
 def test_a_missing_path_is_no_text(classifier, path):
     with pytest.raises(DataError, match=path):
         classifier.predict(path)
@@ -110,6 +133,10 @@ def test_a_reranker_reads_the_query_first(folders):
     model = sparkdl.from_pretrained(folders["reranker"])
     frame = pd.DataFrame(PAIRS, columns=["query", "passage"])[["passage", "query"]]
     np.testing.assert_array_equal(model.predict(frame), model.predict(PAIRS))
+    short = frame.assign(query="my card", source="web")
+    np.testing.assert_array_equal(model.predict(short), model.predict([("my card", text) for text in frame["passage"]]))
+    with pytest.raises(DataError, match="features="):
+        model.predict(short.assign(query="card"))
 
 
 def test_a_language_model_takes_one_prompt_or_one_chat():
@@ -124,6 +151,11 @@ def test_a_photo_may_be_an_image_of_pillow(folders):
     files = make_images()
     expected = model.predict(pd.DataFrame({"photo": files, "name": list("abc")}))
     np.testing.assert_array_equal(model.predict([Image.open(io.BytesIO(file)) for file in files]), expected)
+    turned = io.BytesIO()
+    orientation = Image.Exif()
+    orientation[0x112] = 6
+    Image.open(io.BytesIO(files[0])).save(turned, "PNG", exif=orientation)
+    np.testing.assert_array_equal(model.predict([Image.open(turned), None]), model.predict([turned.getvalue(), None]))
 
 
 def test_a_model_without_a_head_gives_embeddings(tmp_path):
@@ -161,6 +193,8 @@ def test_the_commands_open_a_folder_of_transformers(folders, named, tmp_path):
     assert pd.read_csv(tmp_path / "out.csv")["prediction"].tolist() == named.predict_labels(ROWS).tolist()
     assert main(["evaluate", folders["classifier"], data, "--label", "topic", "--json", str(tmp_path / "m.json")]) == 0
     assert json.loads((tmp_path / "m.json").read_text()) == pytest.approx(named.evaluate(ROWS))
+    folder = folders["classifier"]
+    assert main(["report", folder, f"{folder}/", "--data", data, "--label", "topic", "--output", f"{data}.html"]) == 0
     served = load_version(*_load_folder(folders["classifier"], False, False, ["review"]))
     assert list(served.predict(Query(ROWS.to_dict("records"), {}))) == named.predict_labels(ROWS).tolist()
     with pytest.raises(ModelFormatError, match="from_pretrained"):
@@ -172,6 +206,7 @@ def test_a_pipeline_takes_the_model_and_saves_its_stage(spark, classifier, named
 
     df = spark.createDataFrame([*ROWS.itertuples(index=False), ("f", None, "why")], list(ROWS)).coalesce(1)
     expected = [*named.predict_labels(ROWS), None]
+    assert classifier.evaluate(df, label="topic") == pytest.approx(named.evaluate(ROWS))
     assert [row.prediction for row in Pipeline(stages=[classifier]).fit(df).transform(df).collect()] == expected
     Pipeline(stages=[classifier.to_stage(featuresCol="review")]).fit(df).save(str(tmp_path / "pipeline"))
     scored = PipelineModel.load(str(tmp_path / "pipeline")).transform(df)
