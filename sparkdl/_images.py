@@ -133,6 +133,16 @@ def convert_channels(image: Any, channels: int | None, *, legacy: bool = False) 
     return image.convert(mode)
 
 
+def encode_png(image: Any) -> Any:
+    """Return an image of Pillow as an upright PNG file, and any other value as it is."""
+    if not isinstance(image, import_pillow().Image.Image):
+        return image
+    file = io.BytesIO()
+    upright = _turn_upright(image, image)
+    (upright.convert("RGB") if upright.mode == "CMYK" else upright).save(file, "PNG", compress_level=0, exif=b"")
+    return file.getvalue()
+
+
 def import_pillow() -> Any:
     """Import Pillow. If the package is missing, raise DataError with the install command."""
     with require_package("Pillow", "Decoding images", DataError):

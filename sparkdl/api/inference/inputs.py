@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._images import encode_png
 from sparkdl._typing import Array
 from sparkdl.api.array_pairs import convert_features
 from sparkdl.api.frames import ArrowStream, convert_frame, is_instance, is_rdd
@@ -110,18 +110,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
         or is_instance(x, "PIL.Image", "Image")
     ):
         return _list_values([x], info)
-    return list(map(_encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
-
-
-def _encode_png(image: Any) -> Any:
-    from PIL import Image, ImageOps
-
-    if not isinstance(image, Image.Image):
-        return image
-    file = io.BytesIO()
-    upright = ImageOps.exif_transpose(image)
-    (upright.convert("RGB") if upright.mode == "CMYK" else upright).save(file, "PNG", compress_level=0)
-    return file.getvalue()
+    return list(map(encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
 
 
 def _reads_lists(info: DataInfo, name: str) -> bool:
