@@ -27,7 +27,10 @@ def make_lazy_getattr(package: str, module_by_name: Mapping[str, str]) -> Callab
             return getattr(importlib.import_module(module_by_name[name]), name)
         if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        raise build_attribute_error(f"module {package!r}", name, vars(sys.modules[package]).get("__all__", ()))
+        names = vars(sys.modules[package])
+        raise build_attribute_error(
+            f"module {package!r}", name, [*names.get("__all__", ()), *names.get("_SUBPACKAGES", ())]
+        )
 
     return import_attribute_on_access
 

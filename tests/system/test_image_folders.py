@@ -179,8 +179,8 @@ def test_the_default_encoder_is_shipped_or_its_download_explained(monkeypatch, c
         return _encoders._list_encoders(train.parse_args(f"--data s3a://b/pictures --output m {flags}".split()))
 
     default = _image_columns.DEFAULT_ENCODER
-    assert list_shipped("--format binaryFile") == [(default, None)]
-    assert list_shipped(f"--label label --set data.columns.image.encoder={default}") == [(default, None)]
+    assert list_shipped("--format binaryFile") == [(default, None, False)]
+    assert list_shipped(f"--label label --set data.columns.image.encoder={default}") == [(default, None, False)]
     assert list_shipped("--format binaryFile --set data.image=encoded") == list_shipped("--label label") == []
     monkeypatch.setenv("SPARK_YARN_STAGING_DIR", "hdfs:///staging")
     monkeypatch.setenv("PYSPARK_GATEWAY_PORT", "1")

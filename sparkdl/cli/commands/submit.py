@@ -37,7 +37,19 @@ from sparkdl.credentials import redact, redact_text
 from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 
-SPARK_COMMANDS = ("train", "evaluate", "predict", "tune", "retrain", "replay", "monitor", "erase", "doctor", "plan")
+SPARK_COMMANDS = (
+    "train",
+    "evaluate",
+    "predict",
+    "tune",
+    "retrain",
+    "replay",
+    "monitor",
+    "erase",
+    "doctor",
+    "plan",
+    "report",
+)
 SWITCHES = ("-h", "--help", "-v", "--verbose", "--supervise", "--load-spark-defaults", "--dry-run", "--no-package")
 PATH_ARGUMENTS = ("model", "data", "out", "registry", "lake", "json", "plot", "links")
 TABLE_ARGUMENTS = ("data", "data.train", "data.valid", "data.test")

@@ -21,11 +21,8 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.usefixtures("one_core"),
-    pytest.mark.filterwarnings("ignore::UserWarning:peft"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
+pytestmark.append(pytest.mark.filterwarnings("ignore::UserWarning:peft"))
 
 QUIET = {"workers": 1, "training": {"dashboard": False, "int8": False}, "callbacks": [sparkdl.Progress(quiet=True)]}
 CHAT = [{"role": "user", "content": "why?"}, {"role": "assistant", "content": "my card"}]

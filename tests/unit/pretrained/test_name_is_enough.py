@@ -266,6 +266,7 @@ def test_spark_udf_of_mlflow_scores_a_logged_model(spark, folders, kind, tmp_pat
         (lambda model: model.to, "Omit the call"),
         (lambda model: model.predict(TEXTS, top_k=2), "predict_top_k"),
         (lambda model: model.predict_labels(TEXTS, max_new_tokens=2), "with_generation"),
+        (lambda model: sparkdl.mlflow, "tracking"),
         (lambda model: sparkdl.pipeline, "from_pretrained"),
         (lambda model: sparkdl.from_pretrained(BERT, num_labels=3), r"sparkdl\.fit"),
         (lambda model: sparkdl.from_pretrained(BERT, token="secret"), "HF_TOKEN"),
