@@ -83,7 +83,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
 
 
 def is_one_text(x: Any, info: DataInfo) -> bool:
-    """Return whether a string is the input of a model of one text, and not the path of its rows."""
+    """Return whether `x` is one text to score, as opposed to the path of a data file."""
     kind = info.spec.columns.get(info.spec.features[0])
     if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or re.match(r"\w+:/|[/~]", x):
         return False
@@ -92,8 +92,8 @@ def is_one_text(x: Any, info: DataInfo) -> bool:
 
 
 def is_pair(value: Any) -> bool:
-    """Return whether a value is a list or a tuple of two texts."""
-    return isinstance(value, list | tuple) and len(value) == 2 and all(isinstance(each, str | None) for each in value)
+    """Return whether a value is a list or a plain tuple of two texts. Rows and named tuples are matched by name."""
+    return type(value) in (list, tuple) and len(value) == 2 and all(isinstance(each, str | None) for each in value)
 
 
 def _list_values(x: Any, info: DataInfo) -> Any:

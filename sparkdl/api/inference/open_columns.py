@@ -37,9 +37,9 @@ def binds_columns(method: F) -> F:
 
 
 def bind_columns(model: M, data: Any, features: Any = None) -> tuple[M, Any]:
-    """Return a finished model without named features as one that reads `data`, and that data or its conversion.
+    """Choose the input columns in `data` for a model from `from_pretrained(name)`. Return the model and the data.
 
-    `features` are the columns to read, if the user has named them now.
+    `features` overrides the choice. Any other model is returned unchanged.
 
     Raises:
         DataError: If the data lacks those columns, and not exactly one column or pair suits the model.

@@ -213,7 +213,7 @@ def _subtract(metric_set: MetricSet, buckets: Array) -> Iterator[tuple[str, dict
 
 
 def _score_classes(classes: Sequence[Label], sums: Array) -> Iterator[tuple[Label, dict[str, float]]]:
-    """Yield each class's entry of `Comparison.per_class`, from sums that end with those of `F1`."""
+    """Yield each class with its precision, recall, F1 and support. `sums` must end with the accumulator of `F1`."""
     counts = sums[len(sums) - 3 * len(classes) :].reshape(3, len(classes)).T.tolist()
     for label, (hits, predicted, actual) in zip(classes, counts, strict=True):
         yield label, {m.name: m.score(hits, predicted, actual) for m in CLASS_METRICS} | {"support": actual}

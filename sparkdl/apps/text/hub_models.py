@@ -137,7 +137,7 @@ def _load_embedding_model(features: Any, kind: PretrainedKind) -> TrainedModel:
 
 
 def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedModel:
-    """Return a finished model that reads other columns. A classifier's weights serve one text or a pair."""
+    """Return a copy of a finished model with other feature names. A classifier may switch between texts and pairs."""
     old = model.data
     if features == old.spec.features:
         return replace(model, data=replace(old, detected={}))

@@ -47,7 +47,7 @@ def are_word_tags(values: Collection[object]) -> bool:
 
 
 def read_words(value: Any) -> str | list[Any]:
-    """Return a list of words, which may be written as text, or else the text. Any other value has no words."""
+    """Return a cell as a list of words if it holds or spells one, as raw text otherwise, and as "" if it is null."""
     if not isinstance(value, str):
         return value if isinstance(value, list) else ""
     words = parse_written(value)
@@ -83,7 +83,7 @@ def _read_span(entity: Any) -> Span:
 
 
 def read_tagged_words(value: Any, label: Any) -> tuple[list[Any], list[Any]]:
-    """Return the words and the tags of a row. A text with tags, instead of entities, is split at white space.
+    """Convert one row to its words and their tags. A string with a tag per word is split at white space.
 
     Raises:
         DataError: If the label holds neither tags nor entities, or an entity does not fit the text.

@@ -21,7 +21,7 @@ COVERAGE = 0.95  # of the pixels; the rest may be edges that compression or anti
 def find_masks(paths: Sequence[str], read: Callable[[str], bytes]) -> set[str]:
     """Return the files that are named for masks, and either pair with photos or have far fewer pixel values.
 
-    Files with the same words for masks are judged together, so only a few files are read, and none without such words.
+    Files are grouped by the words for masks in their paths, and a few of each group are read.
     """
     groups = defaultdict(list)
     for path in sorted(paths):

@@ -129,6 +129,13 @@ def test_pairs_are_read_in_any_form(folders, kind):
         np.testing.assert_array_equal(sparkdl.from_pretrained(folders[kind]).predict(pairs), expected)
 
 
+def test_named_tuples_are_matched_by_name_and_not_as_pairs(folders):
+    model = sparkdl.from_pretrained(folders["reranker"], ["query", "passage"])
+    rows = list(pd.DataFrame(PAIRS, columns=["query", "passage"])[["passage", "query"]].itertuples(index=False))
+    np.testing.assert_array_equal(model.predict(rows), model.predict(PAIRS))
+    np.testing.assert_array_equal(model.predict(rows[0]), model.predict(PAIRS[0]))
+
+
 def test_a_reranker_reads_the_query_first(folders):
     model = sparkdl.from_pretrained(folders["reranker"])
     frame = pd.DataFrame(PAIRS, columns=["query", "passage"])[["passage", "query"]]
