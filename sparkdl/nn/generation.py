@@ -111,16 +111,17 @@ class _Prefill(DecoderPass):
                 cache[i] = np.pad(block, [(0, CACHE_GROWTH * (axis == 3)) for axis in range(5)])
         self.blocks = iter(cache)
 
-    def _store(self, k: Array, v: Array) -> Array:
+    def _store(self, heads: Array) -> Array:
         """Write the tokens' keys and values to the cache of the next block, and return that cache."""
+        _, k, v = self.attention.split_kinds(heads)
         block = next(self.blocks)
-        block[0][self.slots] = k
-        block[1][self.slots] = v
+        block[0][self.slots] = k[self.sources]
+        block[1][self.slots] = v[self.sources]
         return block
 
-    def _attend(self, q: Array, k: Array, v: Array) -> Array:
-        self._store(k, v)
-        return super()._attend(q, k, v)
+    def _attend(self, heads: Array, window: int) -> Array:
+        self._store(heads)
+        return super()._attend(heads, window)
 
     def _apply_head(self, p: Params, y: Array) -> Array:
         return np.concatenate([z for _, z in iter_logits(y, self.net.get_output_table(p))])
@@ -131,14 +132,17 @@ class _Step(_Prefill):
 
     def __init__(self, net: TextDecoder, positions: Array, cache: Cache) -> None:
         super().__init__(net, np.ones((len(positions), 1), np.intp), cache, positions)
-        self.is_visible = np.arange(positions.max() + 1) <= positions[:, None]
+        self.ages = positions[:, None] - np.arange(positions.max() + 1)  # of the cached tokens; negative if unused
 
     def _list_kept_tokens(self, block: int) -> Array | slice:
         return slice(None)
 
-    def _attend(self, q: Array, k: Array, v: Array) -> Array:
-        keys, values = self._store(k, v)[:, :, :, : self.is_visible.shape[1]]
+    def _attend(self, heads: Array, window: int) -> Array:
+        seen = slice(max(0, self.positions.min() + 1 - window) if window else 0, self.ages.shape[1])
+        keys, values = self._store(heads)[:, :, :, seen]
+        is_visible = (self.ages[:, seen] >= 0) & (self.ages[:, seen] < (window or np.inf))
+        q = heads[:, : self.net.heads]
         grouped = q.reshape(len(q), self.net.key_heads, -1, self.net.head_size)  # a group's heads act as its queries
         y = np.empty(grouped.shape, q.dtype)
-        attention(grouped, keys, values, self.is_visible, False, y, for_backward=False)
+        attention(grouped, keys, values, is_visible, False, y, for_backward=False)
         return y.reshape(q.shape)

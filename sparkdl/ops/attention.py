@@ -19,6 +19,7 @@ from sparkdl.compiled import dispatch_to
 from sparkdl.ops.scratch import allocate_aligned, iter_batch_slices
 
 BLOCK_ELEMENTS = 1 << 16  # scores in one block
+WINDOW_QUERIES = 64  # that attend together; each also scores the keys that only the others see
 
 
 @dispatch_to("sparkdl.ops.fast.attention")
@@ -64,21 +65,54 @@ def attention_grad(
 
 
 def biased_attention(q: Array, k: Array, v: Array, bias: Array, out: Array) -> Array:
-    """Like `attention` without masks, but add the top left corner of `bias` (h, >= T, >= S) to the scaled scores."""
+    """Like `attention` without masks, but add the top left corner of `bias` (..., T, S) to the scaled scores."""
     scale = 1 / math.sqrt(q.shape[3])
     P = allocate_aligned((*q.shape[:3], k.shape[2]), q.dtype)
     np.matmul(q, k.transpose(0, 1, 3, 2), out=P)
-    P += bias[:, : P.shape[2], : P.shape[3]] / scale
+    P += bias[..., : P.shape[2], : P.shape[3]] / scale
     softmax_in_place(P, scale)
     np.matmul(P, v, out=out)
     return P
 
 
-def add_bias_grad(v: Array, P: Array, dy: Array, dbias: Array) -> None:
-    """Add the gradient of the bias of `biased_attention` to `dbias`, in place. `attention_grad` gives the others."""
-    dS = dy @ v.transpose(0, 1, 3, 2)
+def compute_bias_grad(v: Array, P: Array, dy: Array) -> Array:
+    """Return the gradient (N, h, T, S) of the bias of `biased_attention`. `attention_grad` gives the others."""
+    dS: Array = dy @ v.transpose(0, 1, 3, 2)
     softmax_grad_in_place(dS, P, 1.0)
-    dbias[:, : P.shape[2], : P.shape[3]] += dS.sum(axis=0)
+    return dS
+
+
+def windowed_attention(
+    q: Array, k: Array, v: Array, window: int, causal: bool, out: Array, for_backward: bool
+) -> list[tuple[slice, slice, Array]]:
+    """Compute self-attention between tokens less than `window` apart, in time proportional to the window.
+
+    With `for_backward`, return the queries, the keys and the attention probabilities of each block of queries.
+    """
+    blocks = []
+    positions = np.arange(q.shape[2])
+    for start in range(0, len(positions), WINDOW_QUERIES):
+        queries = slice(start, start + WINDOW_QUERIES)
+        keys = slice(max(0, start + 1 - window), queries.stop if causal else queries.stop + window - 1)
+        offsets = positions[keys] - positions[queries, None]
+        mask = np.where((-window < offsets) & (offsets < (1 if causal else window)), 0, -np.inf).astype(q.dtype)
+        P = biased_attention(q[:, :, queries], k[:, :, keys], v[:, :, keys], mask, out[:, :, queries])
+        if for_backward:
+            blocks.append((queries, keys, P))
+    return blocks
+
+
+def windowed_attention_grad(
+    q: Array, k: Array, v: Array, blocks: list[tuple[slice, slice, Array]], dy: Array, dq: Array, dk: Array, dv: Array
+) -> None:
+    """Backpropagate through `windowed_attention`, writing the query, key and value gradients to dq, dk and dv."""
+    dk[...] = dv[...] = 0
+    for queries, keys, P in blocks:
+        dkeys, dvalues = np.empty((2, *k[:, :, keys].shape), k.dtype)
+        inputs = q[:, :, queries], k[:, :, keys], v[:, :, keys]
+        attention_grad(*inputs, P, dy[:, :, queries], dq[:, :, queries], dkeys, dvalues)
+        dk[:, :, keys] += dkeys
+        dv[:, :, keys] += dvalues
 
 
 @dispatch_to("sparkdl.ops.fast.softmax")

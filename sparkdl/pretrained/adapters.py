@@ -13,7 +13,7 @@ from safetensors.numpy import save
 
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.nn.layers.packed_transformer import LORA_SCALE
+from sparkdl.nn.layers.transformer_options import LORA_SCALE
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._sentence_config import _check_keys
 from sparkdl.pretrained.encoder import Encoder

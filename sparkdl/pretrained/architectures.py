@@ -10,7 +10,7 @@ from sparkdl import nn
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.encoders import TextEncoder, VisionTransformer
-from sparkdl.nn.layers.packed_transformer import RELATIVE_BUCKETS
+from sparkdl.nn.layers.packed_attention import RELATIVE_BUCKETS
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE
 
 Config = Mapping[str, Any]

@@ -9,8 +9,8 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import ParamSpec
-from sparkdl.nn.layers.packed_transformer import LORA_SCALE
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE
+from sparkdl.nn.transforms.fold import merge_adapters
 from sparkdl.pretrained.architectures import TensorMapping
 
 
@@ -58,10 +58,7 @@ def to_transformers(weights: Mapping[str, Array], mappings: Iterable[TensorMappi
 
 def merge_lora_adapters(weights: Mapping[str, Array]) -> dict[str, Array]:
     """Return float32 parameters in which each LoRA adapter is added to its weight matrix and removed."""
-    merged: dict[str, Array] = {name: np.asarray(value, np.float32) for name, value in weights.items()}
-    for path in [name.removesuffix("lora_A") for name in merged if name.endswith("/lora_A")]:
-        merged[f"{path}W"] = merged[f"{path}W"] + LORA_SCALE * merged.pop(f"{path}lora_A") @ merged.pop(f"{path}lora_B")
-    return merged
+    return merge_adapters({name: np.asarray(value, np.float32) for name, value in weights.items()})
 
 
 def _get_folder(tensor_name: str) -> str:

@@ -24,36 +24,34 @@ from sparkdl.nn.containers.sequential import (
 )
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator, needs_gradient
-from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.layer_norm import LayerNorm
-from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.nn.layers.packed_transformer import EMBEDDING_INIT, PackedTransformer, declare_sublayer
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE, TextReader
 from sparkdl.ops.embedding import embed_grad
-
-EMBEDDING_INIT = RandomNormal(0.02)
 
 
 @dataclass(frozen=True, kw_only=True)
 class TextEncoder(PackedTransformer):
-    """A BERT, DistilBERT, RoBERTa or MPNet encoder with pooling (Devlin et al. 2019). Padding tokens are skipped.
+    """A transformer over tokens with pooling, by default as in BERT (Devlin et al. 2019). Padding is skipped.
 
     The input holds token IDs plus one, and 0 for padding. A sample without tokens gives a zero vector. The arguments
-    not listed here are those of `PackedTransformer`.
+    not listed here are those of `TransformerOptions`.
 
     Shapes: input (N, L); output (N, width).
 
     Args:
         vocabulary: Number of tokens in the vocabulary.
-        positions: Number of position embeddings.
+        positions: Most tokens of a sample, which is also the number of position embeddings.
         first_position: Position of the first token, which is 2 in RoBERTa and MPNet.
         token_types: Number of segment embeddings. The first one is added to every token. DistilBERT has none.
         segments: Whether a negative ID marks a token of a second text, which gets the second segment embedding.
+        learned_positions: Whether each position has an embedding. Rotation or relative distances may replace those.
+        embedding_width: If positive, the size of the embeddings, which a dense layer projects to `width` as in ELECTRA.
     """
 
-    pre_norm = False
     skips_padding = True
 
     vocabulary: int
@@ -61,6 +59,8 @@ class TextEncoder(PackedTransformer):
     first_position: int = 0
     token_types: int = 0
     segments: bool = False
+    learned_positions: bool = True
+    embedding_width: int = 0
 
     @property
     def sparse_tables(self) -> tuple[str, ...]:
@@ -81,13 +81,23 @@ class TextEncoder(PackedTransformer):
         return np.asarray(np.count_nonzero(x, axis=1))
 
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        sizes = {TOKEN_TABLE: self.vocabulary + 1, "positions": self.positions, "types": self.token_types}
-        return {name: ParamSpec((size, self.width), EMBEDDING_INIT) for name, size in sizes.items() if size}
+        sizes = {TOKEN_TABLE: self.vocabulary + 1, "positions": self.positions * self.learned_positions}
+        sizes["types"] = self.token_types
+        width = self.embedding_width or self.width
+        specs = {name: ParamSpec((size, width), EMBEDDING_INIT) for name, size in sizes.items() if size}
+        return specs | (declare_sublayer("projection", Dense(self.width), width) if self.embedding_width else {})
+
+    def _list_norms(self) -> dict[str, int]:
+        sizes = super()._list_norms()
+        if (first := "embedding_norm" if self.pre_norm else "norm") in sizes:
+            sizes[first] = self.embedding_width or self.width
+        return sizes
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
         ids, types = self._list_tokens(x)
-        h, _ = Embedding(len(p["tokens"]["E"]), self.width).forward(p["tokens"], ids, Ctx())
-        h += p["positions"][self._compute_position_ids(x)]
+        h, _ = Embedding(*p["tokens"]["E"].shape).forward(p["tokens"], ids, Ctx())
+        if self.learned_positions:
+            h += p["positions"][self._compute_position_ids(x)]
         if self.token_types:
             h += p["types"][types]
         return h
@@ -96,7 +106,7 @@ class TextEncoder(PackedTransformer):
         ids, types = self._list_tokens(x)
         if needs_gradient(g["tokens"], "E"):
             embed_grad(g["tokens"]["E"], ids.astype(np.intp), dh)
-        if needs_gradient(g, "positions"):
+        if self.learned_positions and needs_gradient(g, "positions"):
             embed_grad(g["positions"], self._compute_position_ids(x), dh)
         if self.segments:
             embed_grad(g["types"], types, dh)
@@ -117,7 +127,7 @@ class TextEncoder(PackedTransformer):
 class VisionTransformer(PackedTransformer):
     """A transformer over a class token and the patches of an image (ViT; Dosovitskiy et al. 2021).
 
-    The arguments not listed here are those of `PackedTransformer`.
+    The arguments not listed here are those of `TransformerOptions`.
 
     Shapes: input (N, H, W, C); output (N, width).
 
@@ -126,8 +136,7 @@ class VisionTransformer(PackedTransformer):
         layer_scale: Whether a learned vector scales the output of each attention and MLP, as in DINOv2.
     """
 
-    pre_norm = True
-
+    pre_norm: bool = True
     patch: int = 16
     layer_scale: bool = False
 
@@ -151,8 +160,7 @@ class VisionTransformer(PackedTransformer):
         specs = {name: ParamSpec(shape, EMBEDDING_INIT) for name, shape in shapes.items()}
         scaled = [path for path in self.dense_weight_shapes if self.layer_scale and path.endswith(("out", "down"))]
         specs |= {f"{path}/scale": LayerNorm().declare_params((self.width,))["gamma"] for path in scaled}
-        projection = Dense(self.width).declare_params((self.patch**2 * in_shape[2],))
-        return specs | {f"patches/{name}": spec for name, spec in projection.items()}
+        return specs | declare_sublayer("patches", Dense(self.width), self.patch**2 * in_shape[2])
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
         patches = self._split_into_patches(x).reshape(len(x), -1, len(p["patches"]["W"]))

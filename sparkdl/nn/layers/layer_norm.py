@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -38,10 +38,12 @@ class LayerNorm(Layer):
     Args:
         eps: Added to the variance for numerical stability.
         affine: Whether to learn the scale gamma and the shift beta.
+        bias: Whether `affine` includes the shift.
     """
 
     eps: float = 1e-5
     affine: bool = True
+    bias: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         _check_eps(self)
@@ -50,7 +52,8 @@ class LayerNorm(Layer):
         return require_channel_axis(self, in_shape)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return _declare_affine_params(self, in_shape)
+        specs = _declare_affine_params(self, in_shape)
+        return {name: spec for name, spec in specs.items() if self.bias or name != "beta"}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _NormCache]:
         gamma, beta = _get_affine_params(self, p, x)
@@ -194,7 +197,7 @@ def _declare_affine_params(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dic
 def _get_affine_params(layer: LayerNorm | GroupNorm, p: Params, x: Array) -> tuple[Array, Array]:
     """Return a normalization layer's scale (gamma) and shift (beta), or ones and zeros if it learns neither."""
     gamma = _get_scale_param(layer, p, x)
-    return gamma, p["beta"] if layer.affine else np.zeros_like(gamma)
+    return gamma, p["beta"] if layer.affine and "beta" in p else np.zeros_like(gamma)
 
 
 def _get_scale_param(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> Array:
@@ -210,4 +213,5 @@ def _add_affine_grads(layer: LayerNorm | GroupNorm, g: Grads, dgamma: Array, dbe
     """Add the gradients of a normalization layer's scale and shift, if it has them, to the gradient dict `g`."""
     if layer.affine:
         g["gamma"] += dgamma
+    if layer.affine and "beta" in g:
         g["beta"] += dbeta

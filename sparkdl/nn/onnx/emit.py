@@ -106,7 +106,7 @@ def _emit_batch_norm(writer: GraphWriter, layer: BatchNorm, p: Params, x: Export
 def _add_norm_scale_and_bias(
     writer: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str
 ) -> list[str]:
-    values = (p["gamma"], p["beta"]) if layer.affine else (np.ones(width), np.zeros(width))
+    values = p.get("gamma", np.ones(width)), p.get("beta", np.zeros(width))
     return [writer.add_weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
 
 

@@ -22,9 +22,10 @@ from sparkdl.nn.layers.conv3d import Conv3D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.encoders import ImageEncoder
 from sparkdl.nn.layers.normalization import BatchNorm
-from sparkdl.nn.layers.packed_transformer import LORA_SCALE, PackedTransformer
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.layers.shape import Reshape
 from sparkdl.nn.layers.text_readers import TextReader
+from sparkdl.nn.layers.transformer_options import LORA_SCALE
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.transfer import pack_parameters, unfreeze
 from sparkdl.ops.int8 import Int8Matrix
@@ -82,15 +83,15 @@ def fuse_sublayers(layer: Layer, p: Params) -> Folded:
         body, body_p = fuse_sublayers(layer.body, p["body"])
         return replace(layer, body=body), {"body": body_p}
     if isinstance(layer, PackedTransformer) and layer.lora_rank:
-        return replace(layer, lora_rank=0), _merge_adapters(p)
+        return replace(layer, lora_rank=0), merge_adapters(p)
     return layer, p
 
 
-def _merge_adapters(p: Params) -> Params:
-    """Return the nested parameters with each LoRA adapter added to its weight matrix."""
-    merged: dict[str, Any] = {name: _merge_adapters(v) if isinstance(v, Mapping) else v for name, v in p.items()}
-    if "lora_A" in merged:
-        merged["W"] = merged["W"] + LORA_SCALE * merged.pop("lora_A") @ merged.pop("lora_B")
+def merge_adapters(p: Params) -> dict[str, Any]:
+    """Return nested or flat parameters in which each LoRA adapter is added to its weight matrix and removed."""
+    merged: dict[str, Any] = {name: merge_adapters(v) if isinstance(v, Mapping) else v for name, v in p.items()}
+    for path in [name.removesuffix("lora_A") for name in merged if name.rpartition("/")[2] == "lora_A"]:
+        merged[f"{path}W"] = merged[f"{path}W"] + LORA_SCALE * merged.pop(f"{path}lora_A") @ merged.pop(f"{path}lora_B")
     return merged
 
 

@@ -9,7 +9,7 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl.backends.spark.serialization import from_file, to_bytes
-from sparkdl.nn.layers import packed_transformer
+from sparkdl.nn.layers import transformer_pass
 from sparkdl.nn.transforms.features import remove_head
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.nn.transforms.quantize import quantize_model
@@ -44,7 +44,7 @@ def compute_gradient(model, params, x):
 def test_the_last_block_may_skip_the_tokens_that_are_not_pooled(kind, pooling, monkeypatch):
     model, params, x = build(kind, pooling=pooling, prompt_tokens=1)
     short = compute_gradient(model, params, x)
-    monkeypatch.setattr(packed_transformer, "SINGLE_TOKEN_POOLINGS", ())
+    monkeypatch.setattr(transformer_pass, "SINGLE_TOKEN_POOLINGS", ())
     for name, expected in compute_gradient(model, params, x).items():
         np.testing.assert_allclose(short[name], expected, atol=1e-12)
 

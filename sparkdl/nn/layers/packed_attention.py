@@ -1,0 +1,147 @@
+"""Self-attention over packed sequences. Sequences of equal length attend together, so that none needs padding.
+
+The tokens are the rows of an array (T, heads + 2 key_heads, d), which holds the queries, the keys and the values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.nn.layers.transformer_options import TransformerOptions
+from sparkdl.ops import attention as ops
+from sparkdl.ops.disentangled import disentangled_attention, disentangled_attention_grad
+from sparkdl.ops.scratch import allocate_aligned
+
+RELATIVE_BUCKETS = 32
+MAX_WHOLE_TOKENS = 8192  # a longer sequence attends in blocks of queries, which bounds the memory of its scores
+
+
+class PackedAttention:
+    """Causal or bidirectional attention of sequences whose `lengths` are sorted, with an optional window."""
+
+    def __init__(self, net: TransformerOptions, lengths: Array, for_backward: bool) -> None:
+        self.net = net
+        self.for_backward = for_backward
+        self.groups = sorted(Counter(lengths.tolist()).items())  # each length, and its number of sequences
+        self.tokens = int(lengths.sum())
+        self.longest = int(lengths[-1])
+
+    def split_kinds(self, heads: Array) -> list[Array]:
+        """Return views of the queries, the keys and the values."""
+        first_value = self.net.heads + self.net._key_heads
+        return [heads[:, : self.net.heads], heads[:, self.net.heads : first_value], heads[:, first_value:]]
+
+    def forward(self, heads: Array, window: int) -> tuple[Array, Any]:
+        """Return the results (T, heads, d), and the cache of the backward pass."""
+        q, k, v = self.split_kinds(heads)
+        if k.shape != q.shape:
+            k, v = (np.repeat(each, q.shape[1] // each.shape[1], axis=1) for each in (k, v))
+        y = allocate_aligned((self.tokens, *q.shape[1:]), q.dtype)
+        weights = [self._attend(window, *group) for group in self._iter_groups(q, k, v, y)]
+        return y, (q, k, v, weights, window)
+
+    def backward(self, cache: Any, dy: Array) -> Array:
+        """Return the gradient of the queries, keys and values."""
+        q, k, v, weights, window = cache
+        rows, heads, size = q.shape
+        dheads = allocate_aligned((rows, 3 * heads, size), q.dtype)
+        dheads[self.tokens :] = 0
+        dq, dk, dv = dheads[:, :heads], dheads[:, heads : 2 * heads], dheads[:, 2 * heads :]
+        for P, group in zip(weights, self._iter_groups(q, k, v, dy, dq, dk, dv), strict=True):
+            self._backprop(window, P, *group)
+        if self.net._key_heads == heads:
+            return dheads
+        shared = (each.reshape(rows, self.net._key_heads, -1, size).sum(axis=2) for each in (dk, dv))
+        return np.concatenate([dq, *shared], axis=1)
+
+    def _attend(self, window: int, *group: Array) -> Any:
+        """Write the results of one group of sequences to its last array. Return the attention probabilities."""
+        q, k, v, out = group
+        if q.shape[2] > (window or MAX_WHOLE_TOKENS):
+            return ops.windowed_attention(q, k, v, window or q.shape[2], self.net.causal, out, self.for_backward)
+        return ops.attention(q, k, v, None, self.net.causal, out, for_backward=self.for_backward)
+
+    def _backprop(self, window: int, P: Any, *group: Array) -> None:
+        """Write the gradients of one group's queries, keys and values to its last three arrays."""
+        q, k, v, dy, dq, dk, dv = group
+        if q.shape[2] > (window or MAX_WHOLE_TOKENS):
+            ops.windowed_attention_grad(q, k, v, P, dy, dq, dk, dv)
+        else:
+            ops.attention_grad(q, k, v, P, dy, dq, dk, dv, causal=self.net.causal)
+
+    def _iter_groups(self, *arrays: Array) -> Iterator[list[Array]]:
+        """For each length, yield views (sequences, heads, length, d) of arrays (T, heads, d)."""
+        start = 0
+        for length, count in self.groups:
+            rows = slice(start, start + count * length)
+            yield [each[rows].reshape(count, length, *each.shape[1:]).transpose(0, 2, 1, 3) for each in arrays]
+            start = rows.stop
+
+
+class BiasedAttention(PackedAttention):
+    """MPNet's attention, which adds `bias` (heads, T, T) to the scores. `dbias`, if set, accumulates its gradient."""
+
+    bias: Array
+    dbias: Array | None = None
+
+    def bucket_distances(self) -> Array:
+        """Return the row of the relative bias table for each query and key of the longest sequence.
+
+        Each direction has 16 buckets: one for each distance below 8, then two for each doubling of the distance.
+        """
+        offset = np.arange(self.longest) - np.arange(self.longest)[:, None]
+        far = 1 + np.frexp(offset**2)[1]  # 8 + floor(2 log2(distance / 8)), without rounding errors
+        return np.asarray(np.where(abs(offset) < 8, abs(offset), np.minimum(far, 15)) + 16 * (offset > 0))
+
+    def _attend(self, window: int, *group: Array) -> Any:
+        q, k, v, out = group
+        return ops.biased_attention(q, k, v, self.bias, out)
+
+    def _backprop(self, window: int, P: Any, *group: Array) -> None:
+        q, k, v, dy, dq, dk, dv = group
+        ops.attention_grad(q, k, v, P, dy, dq, dk, dv)
+        if self.dbias is not None:
+            self.dbias[:, : q.shape[2], : q.shape[2]] += ops.compute_bias_grad(v, P, dy).sum(axis=0)
+
+
+class DisentangledAttention(PackedAttention):
+    """DeBERTa's attention. The rows after the tokens are the projected embeddings of `bucket_distances`."""
+
+    def bucket_distances(self) -> Array:
+        """Return the row of the distance embeddings for each distance t - s within the longest sequence, ascending.
+
+        The first half of a direction's buckets has one distance each, and the second half grows logarithmically.
+        """
+        buckets = self.net.distance_buckets
+        exact = buckets // 2
+        distances = np.arange(1 - self.longest, self.longest)
+        growth = np.log(np.maximum(abs(distances), exact) / exact) / math.log((self.net.max_distance - 1) / exact)
+        far = exact + np.ceil(growth * (exact - 1) - 1e-9).astype(np.intp)  # a whole number must not round up
+        return np.asarray(np.clip(np.sign(distances) * np.minimum(abs(distances), far) + buckets, 0, 2 * buckets - 1))
+
+    def _attend(self, window: int, *group: Array) -> Any:
+        q, k, v, out, distance_q, distance_k, _ = group
+        return disentangled_attention(q, k, v, distance_q, distance_k, out)
+
+    def _backprop(self, window: int, P: Any, *group: Array) -> None:
+        q, k, v, dy, dq, dk, dv, distance_q, distance_k, _, ddistance_q, ddistance_k, _ = group
+        disentangled_attention_grad((q, k, v, distance_q, distance_k), P, dy, (dq, dk, dv, ddistance_q, ddistance_k))
+
+    def _iter_groups(self, *arrays: Array) -> Iterator[list[Array]]:
+        """Add to each group the views (heads, 2 length - 1, d) of its distances, from the arrays that have those."""
+        zero = self.tokens + self.longest - 1
+        for (length, _), group in zip(self.groups, super()._iter_groups(*arrays), strict=True):
+            rows = slice(zero + 1 - length, zero + length)
+            yield group + [each[rows].swapaxes(0, 1) for each in arrays if len(each) > self.tokens]
+
+
+def start_attention(net: TransformerOptions, lengths: Array, for_backward: bool) -> PackedAttention:
+    """Return the attention of a transformer for sequences of these sorted lengths."""
+    relative = BiasedAttention if net.relative_bias else DisentangledAttention if net.distance_buckets else None
+    return (relative or PackedAttention)(net, lengths, for_backward)
