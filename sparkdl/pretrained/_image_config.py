@@ -43,23 +43,22 @@ DEFAULTS: dict[str, Options] = {  # by processor class
         "image_std": [0.26862954, 0.26130258, 0.27577711],
     },
 }
-PROCESSORS = {"vit": "ViT", "resnet": "ConvNext", "dinov2": "Bit"}  # by model_type, if the file names no class
 
 
 def read_image_settings(
-    config: Options, stored: Options | None, image_size: int | None
+    config: Options, stored: Options | None, image_size: int | None, default_class: str
 ) -> tuple[ImageProcessor, tuple[float, ...], tuple[float, ...]]:
     """Return the processor, and each channel's mean and standard deviation for pixels from 0 to 255.
 
-    `image_size` is written to `stored`, the content of preprocessor_config.json, in place. Raise ValueError for a
-    setting that cannot be applied.
+    `image_size` is written to `stored`, the content of preprocessor_config.json, in place. `default_class` applies if
+    that file names no image processor. Raise ValueError for a setting that cannot be applied.
     """
     if stored is None:
         raise InvalidValueError(
             f"the model has no {PREPROCESSOR}. Write one with the image processor's save_pretrained method"
         )
     named = stored.get("image_processor_type") or stored.get("feature_extractor_type")
-    family = re.sub(r"(ImageProcessor|FeatureExtractor)(Fast|Pil)?$", "", named or PROCESSORS[config["model_type"]])
+    family = re.sub(r"(ImageProcessor|FeatureExtractor)(Fast|Pil)?$", "", named or default_class)
     if family not in DEFAULTS:
         raise _build_error("image_processor_type", f"the image processor of {', '.join(DEFAULTS)}", named)
     if stored.get("auto_map"):

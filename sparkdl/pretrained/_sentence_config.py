@@ -43,6 +43,11 @@ DENSE_KEYS = ("in_features", "out_features", "bias", "activation_function", "use
 VECTOR_VALUES = {"module_input_name": "sentence_embedding", "module_output_name": "sentence_embedding"}
 
 
+def has_pooling(source: ModelSource) -> bool:
+    """Return whether the model is one of sentence-transformers that pools its tokens into an embedding."""
+    return any(kind == "Pooling" for kind, _ in _list_modules({MODULES: source.read_json(MODULES) or ()}))
+
+
 def read_configs(source: ModelSource) -> Options:
     """Read and check the files of a sentence-transformers model. Return them by name, or none for another model."""
     if (modules := source.read_json(MODULES)) is None:

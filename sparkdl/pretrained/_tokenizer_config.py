@@ -13,6 +13,7 @@ from typing import Any
 
 from sparkdl.errors import InvalidValueError
 from sparkdl.pretrained._extra import import_optional_module
+from sparkdl.pretrained.registry import get_family
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import _parse_definition
 
@@ -36,7 +37,6 @@ CLASSES: dict[str, tuple[str | None, Options]] = {  # the type of the vocabulary
     "PreTrainedTokenizer": (None, {}),
     "TokenizersBackend": (None, {}),
 }
-DEFAULT_CLASSES = {"mpnet": "MPNetTokenizer", "roberta": "RobertaTokenizer", "xlm-roberta": "XLMRobertaTokenizer"}
 UNSUPPORTED_KEYS = ("auto_map", "init_inputs", "fast_tokenizer_files", "gguf_file", "fix_mistral_regex")
 TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
 
@@ -53,7 +53,7 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
     if key := next((key for key in UNSUPPORTED_KEYS if options.get(key)), None):
         raise InvalidValueError(f"{key} in {TOKENIZER_CONFIG} is not supported. Choose another model")
     name = options.get("tokenizer_class") or config.get("tokenizer_class")
-    name = (name or DEFAULT_CLASSES.get(config["model_type"], "BertTokenizer")).removesuffix("Fast")
+    name = (name or get_family(config).processor).removesuffix("Fast")
     if name not in CLASSES:
         raise InvalidValueError(
             f"the tokenizer class {name!r} is not supported. To use tokenizer.json as it is, set tokenizer_class in "

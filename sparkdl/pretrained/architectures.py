@@ -1,49 +1,24 @@
-"""The supported architectures: how a transformers configuration and its tensors map to sparkdl layers."""
+"""What a module in `families/` declares, and the helpers with which it reads a transformers configuration."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
-from typing import Any, NamedTuple, cast
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from sparkdl import nn
-from sparkdl._typing import Shape
+from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.layers.encoders import TextEncoder, VisionTransformer
-from sparkdl.nn.layers.packed_attention import RELATIVE_BUCKETS
-from sparkdl.nn.layers.text_readers import TOKEN_TABLE
+from sparkdl.nn.layers.packed_transformer import PackedTransformer
 
 Config = Mapping[str, Any]
 
 ACTIVATIONS = {"gelu": "gelu", "gelu_new": "gelu_tanh", "gelu_pytorch_tanh": "gelu_tanh", "relu": "relu"}
+ACTIVATIONS |= {"gelu_tanh": "gelu_tanh", "silu": "silu", "swish": "silu"}
 CHANNELS_LAST = (2, 3, 1, 0)  # (F, C, kh, kw) -> (kh, kw, C, F)
-BERT_BLOCK = {
-    "qkv": "attention.self.query attention.self.key attention.self.value",
-    "out": "attention.output.dense",
-    "norm1": "attention.output.LayerNorm",
-    "up": "intermediate.dense",
-    "down": "output.dense",
-    "norm2": "output.LayerNorm",
-}
-DISTILBERT_BLOCK = {
-    "qkv": "attention.q_lin attention.k_lin attention.v_lin",
-    "out": "attention.out_lin",
-    "norm1": "sa_layer_norm",
-    "up": "ffn.lin1",
-    "down": "ffn.lin2",
-    "norm2": "output_layer_norm",
-}
-MPNET_BLOCK = BERT_BLOCK | {
-    "qkv": "attention.attn.q attention.attn.k attention.attn.v",
-    "out": "attention.attn.o",
-    "norm1": "attention.LayerNorm",
-}
-VIT_BLOCK = BERT_BLOCK | {
-    "qkv": "attention.attention.query attention.attention.key attention.attention.value",
-    "norm1": "layernorm_before",
-    "norm2": "layernorm_after",
-}
-DINOV2_BLOCK = VIT_BLOCK | {"norm1": "norm1", "up": "mlp.fc1", "down": "mlp.fc2", "norm2": "norm2"}
+LLAMA_3_SCALING = ("factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
+GLOBAL = "full_attention"  # like the next, one of the `layer_types`
+LOCAL = "sliding_attention"
 
 
 class TensorMapping(NamedTuple):
@@ -51,7 +26,7 @@ class TensorMapping(NamedTuple):
 
     The tensors named in `sources` are concatenated and then transposed to the axis order `axes`. `shape` is the shape
     of that result. It is set only if it differs from the parameter's shape. `shares` are the relative lengths of the
-    sources, if they differ.
+    sources, if they differ. `offset` is added to their values.
     """
 
     parameter: str
@@ -59,19 +34,75 @@ class TensorMapping(NamedTuple):
     axes: tuple[int, ...] | None = None
     shape: Shape | None = None
     shares: tuple[int, ...] = ()
+    offset: float = 0.0
+
+
+Network = tuple[Any, list[TensorMapping]]  # a layer, and the tensors of its parameters
+
+
+class Layout(NamedTuple):
+    """The head of transformers' classifier: its pooling, and the names of its modules.
+
+    Attributes:
+        pooling: The pooling of the encoder.
+        output: The output layer.
+        hidden: The dense layer between the pooling and the output layer, if any.
+        activation: The activation after `hidden`.
+        has_bias: Whether `hidden` has a bias.
+        norm: The LayerNorm without bias after the activation, if any.
+        is_in_encoder: Whether the encoder's prefix comes before the name `hidden`.
+        serves_taggers: Whether a tagger has the same modules, instead of only the output layer "classifier".
+    """
+
+    pooling: str = "cls"
+    output: str = "classifier"
+    hidden: str = ""
+    activation: nn.Layer = nn.Tanh()
+    has_bias: bool = True
+    norm: str = ""
+    is_in_encoder: bool = False
+    serves_taggers: bool = False
 
 
 class Architecture(NamedTuple):
     """A supported family of Hugging Face models, such as BERT.
 
-    In a checkpoint that also has a task head, the names of the encoder's tensors begin with `prefix`.
+    Attributes:
+        model_class: The class of transformers that an export without a classifier's head names.
+        prefix: The start of the names of the encoder's tensors, in a checkpoint that also has a head.
+        modality: "text", "image", or "chat" for a language model.
+        build: Maps config.json to the network and its tensors. Raises ValueError for an unsupported setting.
+        takes_lora: Whether the network is a transformer.
+        model_type: The family's name in config.json.
+        classifier: Maps config.json to the layout of the head. Language models have none.
+        processor: The class of the tokenizer or the image processor, if the model's files name none.
+        settings: A regular expression of the keys in config.json that `build` applies or checks, or that have no
+            effect. Any other key that suggests arithmetic must be switched off; see `registry.check_config`.
+        is_strict: Whether that rule applies. Families of sparkdl 0.7.0 keep ignoring unknown keys.
+        unused: A regular expression of further tensors that only pretraining uses.
+        rename: Maps a tensor's name in another checkpoint format to the name that `build` uses.
+        adapt_tensors: Fits config.json and the tensors to an image size, in place.
+        has_own_code: Whether checkpoints name Python code in `auto_map` that transformers has since built in.
+        needs_prefix_space: Whether a new tagger's tokenizer must put a space before the first word.
+        encoder_class: The class of a language model without its output layer, if that is not the usual name.
     """
 
     model_class: str
     prefix: str
     modality: str
-    build: Callable[[Config], tuple[nn.Layer, list[TensorMapping]]]
+    build: Callable[[Config], Network]
     takes_lora: bool = True
+    model_type: str = ""
+    classifier: Callable[[Config], Layout] | None = None
+    processor: str = "PreTrainedTokenizer"
+    settings: str = ""
+    is_strict: bool = True
+    unused: str = ""
+    rename: Callable[[str], str] = str
+    adapt_tensors: Callable[[dict[str, Any], dict[str, Array], int], None] | None = None
+    has_own_code: bool = False
+    needs_prefix_space: bool = False
+    encoder_class: str = ""
 
 
 def require_supported_options(config: Config, **supported: Any) -> None:
@@ -83,155 +114,66 @@ def require_supported_options(config: Config, **supported: Any) -> None:
             )
 
 
-def _read_transformer_options(config: Config) -> dict[str, Any]:
-    """Read the hyperparameters common to all transformer architectures from a Hugging Face configuration."""
-    require_supported_options(
-        config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={}
-    )
-    activation = config.get("hidden_act", "gelu")
-    return {
-        "width": config["hidden_size"],
-        "depth": config["num_hidden_layers"],
-        "heads": config["num_attention_heads"],
-        "hidden": config["intermediate_size"],
-        "activation": ACTIVATIONS.get(activation, activation),
-        "eps": config.get("layer_norm_eps", 1e-12),
-        "dropout": float(config.get("hidden_dropout_prob", 0.0)),
-    }
-
-
-def _map_weight_and_bias_names(path: str, *modules: str) -> Iterator[TensorMapping]:
-    """Map the weight and bias of a dense or normalization layer to their Hugging Face tensor names."""
-    weights, biases = (tuple(f"{module}.{name}" for module in modules) for name in ("weight", "bias"))
-    if "norm" in path:
-        yield from (TensorMapping(f"{path}/gamma", weights), TensorMapping(f"{path}/beta", biases))
-    else:
-        yield from (TensorMapping(f"{path}/W", weights, (1, 0)), TensorMapping(f"{path}/b", biases))
-
-
-def _map_transformer_block_weight_names(
-    depth: int, stack_prefix: str, module_names: Mapping[str, str]
-) -> Iterator[TensorMapping]:
-    """Map the parameters of `depth` transformer blocks to the Hugging Face tensors under `stack_prefix`.
-
-    `module_names` maps each sublayer of a block to its Hugging Face modules, separated by spaces.
-    """
-    for i in range(depth):
-        for name, modules in module_names.items():
-            yield from _map_weight_and_bias_names(
-                f"block_{i}/{name}", *(f"{stack_prefix}.layer.{i}.{module}" for module in modules.split())
-            )
-
-
-def _build_bert(
-    config: Config, stack_prefix: str = "encoder", module_names: Mapping[str, str] = BERT_BLOCK, first_position: int = 0
-) -> tuple[nn.Layer, list[TensorMapping]]:
-    net = TextEncoder(
-        vocabulary=config["vocab_size"],
-        positions=config["max_position_embeddings"],
-        first_position=first_position,
-        token_types=config.get("type_vocab_size", 2),
-        **_read_transformer_options(config),
-    )
-    tables = {TOKEN_TABLE: "word", "positions": "position"} | ({"types": "token_type"} if net.token_types else {})
-    mappings = [TensorMapping(name, (f"embeddings.{table}_embeddings.weight",)) for name, table in tables.items()]
-    return net, [
-        *mappings,
-        *_map_weight_and_bias_names("norm", "embeddings.LayerNorm"),
-        *_map_transformer_block_weight_names(net.depth, stack_prefix, module_names),
-    ]
-
-
-def _build_roberta(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    return _build_bert(config, first_position=config.get("pad_token_id", 1) + 1)
-
-
-def _build_mpnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    require_supported_options(config, relative_attention_num_buckets=RELATIVE_BUCKETS)
-    net, mappings = _build_bert({**config, "type_vocab_size": 0}, module_names=MPNET_BLOCK, first_position=2)
-    bias = TensorMapping("relative_bias", ("encoder.relative_attention_bias.weight",))
-    return replace(cast(TextEncoder, net), relative_bias=True), [*mappings, bias]
-
-
-def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    keys = {"hidden_size": "dim", "num_hidden_layers": "n_layers", "num_attention_heads": "n_heads"}
-    keys |= {"intermediate_size": "hidden_dim", "hidden_act": "activation", "hidden_dropout_prob": "dropout"}
-    as_bert = {**config, **{bert: config[key] for bert, key in keys.items()}, "type_vocab_size": 0}
-    return _build_bert(as_bert, "transformer", DISTILBERT_BLOCK)
-
-
-def _build_vit(config: Config, module_names: Mapping[str, str] = VIT_BLOCK) -> tuple[nn.Layer, list[TensorMapping]]:
-    require_supported_options(config, num_channels=3)
-    net = VisionTransformer(patch=config["patch_size"], pooling="cls", **_read_transformer_options(config))
-    tokens, patches = 1 + (config["image_size"] // net.patch) ** 2, "embeddings.patch_embeddings.projection"
-    return net, [
-        TensorMapping("class_token", ("embeddings.cls_token",), shape=(1, 1, net.width)),
-        TensorMapping("positions", ("embeddings.position_embeddings",), shape=(1, tokens, net.width)),
-        TensorMapping("patches/W", (f"{patches}.weight",), CHANNELS_LAST, (net.patch, net.patch, 3, net.width)),
-        TensorMapping("patches/b", (f"{patches}.bias",)),
-        *_map_weight_and_bias_names("norm", "layernorm"),
-        *_map_transformer_block_weight_names(net.depth, "encoder", module_names),
-    ]
-
-
-def _build_dinov2(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    require_supported_options(config, use_swiglu_ffn=False)
-    hidden = int(config["hidden_size"] * config.get("mlp_ratio", 4))
-    net, mappings = _build_vit({"layer_norm_eps": 1e-6, **config, "intermediate_size": hidden}, DINOV2_BLOCK)
-    assert isinstance(net, VisionTransformer)
-    scales = [
-        TensorMapping(f"block_{i}/{name}/scale", (f"encoder.layer.{i}.layer_scale{j}.lambda1",))
-        for i in range(net.depth)
-        for j, name in enumerate(("out", "down"), 1)
-    ]
-    return replace(net, layer_scale=True), [*mappings, *scales]
-
-
-def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
-    require_supported_options(
-        config, num_channels=3, hidden_act="relu", downsample_in_first_stage=False, downsample_in_bottleneck=False
-    )
-    mappings = list[TensorMapping]()
-
-    def build_conv_batch_norm(
-        path: str, layer_index: int, module: str, filters: int, kernel: int, stride: int
-    ) -> list[nn.Layer]:
-        """Build a convolution with BatchNorm, and map their parameters to Hugging Face tensor names."""
-        norm, source = f"{path}batch_norm_{layer_index + 1}", f"{module}.normalization"
-        mappings.append(
-            TensorMapping(f"{path}conv2d_{layer_index}/W", (f"{module}.convolution.weight",), CHANNELS_LAST)
+def read_activation(config: Config, key: str, default: str) -> str:
+    """Return the `activation` of a transformer for the value of `key`. Raise ValueError for an unknown one."""
+    if (name := config.get(key) or default) not in ACTIVATIONS:
+        raise InvalidValueError(
+            f"{key} must be one of {', '.join(ACTIVATIONS)}; got {name!r} in config.json. Choose another model"
         )
-        mappings.extend(_map_weight_and_bias_names(norm, source))
-        mappings.extend(TensorMapping(f"{norm}/{name}", (f"{source}.running_{name}",)) for name in ("mean", "var"))
-        return [nn.Conv2D(filters, kernel, stride, kernel // 2, bias=False), nn.BatchNorm()]
-
-    channels = config["embedding_size"]
-    layers = [*build_conv_batch_norm("", 0, "embedder.embedder", channels, 7, 2), nn.ReLU(), nn.MaxPool2D(3, 2, 1)]
-    for stage, (width, depth) in enumerate(zip(config["hidden_sizes"], config["depths"], strict=True)):
-        for i in range(depth):
-            path, module = f"residual_{len(layers)}", f"encoder.stages.{stage}.layers.{i}"
-            stride, body, shortcut = 2 if stage and not i else 1, list[nn.Layer](), None
-            convs = [(width, 3, stride), (width, 3, 1)]
-            if config["layer_type"] == "bottleneck":
-                convs = [(width // 4, 1, 1), (width // 4, 3, stride), (width, 1, 1)]
-            for j, conv in enumerate(convs):
-                body += [*build_conv_batch_norm(f"{path}/body/", len(body), f"{module}.layer.{j}", *conv), nn.ReLU()]
-            if stride > 1 or channels != width:
-                shortcut = nn.Sequential(
-                    build_conv_batch_norm(f"{path}/shortcut/", 0, f"{module}.shortcut", width, 1, stride)
-                )
-            layers += [nn.Residual(nn.Sequential(body[:-1]), shortcut), nn.ReLU()]
-            channels = width
-    return nn.Sequential([*layers, nn.GlobalAvgPool()]), mappings
+    return ACTIVATIONS[name]
 
 
-ARCHITECTURES = {  # by the model_type in config.json
-    "bert": Architecture("BertModel", "bert.", "text", _build_bert),
-    "distilbert": Architecture("DistilBertModel", "distilbert.", "text", _build_distilbert),
-    "roberta": Architecture("RobertaModel", "roberta.", "text", _build_roberta),
-    "xlm-roberta": Architecture("XLMRobertaModel", "roberta.", "text", _build_roberta),
-    "mpnet": Architecture("MPNetModel", "mpnet.", "text", _build_mpnet),
-    "resnet": Architecture("ResNetModel", "resnet.", "image", _build_resnet, takes_lora=False),
-    "vit": Architecture("ViTModel", "vit.", "image", _build_vit),
-    "dinov2": Architecture("Dinov2Model", "dinov2.", "image", _build_dinov2),
-}
+def read_rotation(config: Config, default_base: float = 10_000) -> dict[str, Any]:
+    """Return the options of rotary position embeddings, which may have Llama 3's scaling but no other."""
+    rotary = {**config, **(config.get("rope_scaling") or {}), **(config.get("rope_parameters") or {})}
+    is_scaled = rotary.get("rope_type") == "llama3"
+    require_supported_options(rotary, partial_rotary_factor=1, type="default")
+    require_supported_options(rotary, rope_type="llama3" if is_scaled else "default")
+    scaling = tuple(float(rotary[key]) for key in LLAMA_3_SCALING if is_scaled)
+    return {"rotary_base": float(rotary.get("rope_theta", default_base)), "rotary_scaling": scaling}
+
+
+def read_local_attention(
+    config: Config, is_global: Sequence[bool], window: int, global_base: float, local_base: float
+) -> dict[str, Any]:
+    """Return the windows and the rotary bases of a model whose blocks alternate between global and local attention.
+
+    `layer_types` and `rope_parameters` in config.json replace the other arguments, which older files imply.
+    """
+    kinds = config.get("layer_types") or [GLOBAL if each else LOCAL for each in is_global]
+    bases = {}
+    for kind, base in ((GLOBAL, global_base), (LOCAL, local_base)):
+        rotary = {**(config.get("rope_scaling") or {}), **((config.get("rope_parameters") or {}).get(kind) or {})}
+        require_supported_options(rotary, rope_type="default")
+        bases[kind] = read_rotation(rotary, base)["rotary_base"]
+    for kind in set(kinds) - {GLOBAL}:
+        require_supported_options({"layer_types": kind}, layer_types=LOCAL)
+    windows = tuple(window if kind == LOCAL else 0 for kind in kinds)
+    return {"windows": windows, "rotary_bases": tuple(bases[kind] for kind in kinds)}
+
+
+def map_transformer(
+    net: PackedTransformer, modules: Mapping[str, str], stack: str, block: Mapping[str, str], in_shape: Shape = (1,)
+) -> list[TensorMapping]:
+    """Map the parameters of a transformer's sublayers to the weights and biases of Hugging Face modules.
+
+    Args:
+        net: The transformer. Parameters of sublayers that are not listed are left out.
+        modules: The module of each sublayer outside the blocks, such as "tokens" or "norm".
+        stack: The name of the list of blocks.
+        block: The module of each sublayer of a block. Several modules, separated by spaces, are concatenated.
+        in_shape: Any shape of a sample that the transformer accepts.
+    """
+    sources = {path: [module] for path, module in modules.items()}
+    for i in range(net.depth):
+        sources |= {f"block_{i}/{path}": [f"{stack}.{i}.{m}" for m in names.split()] for path, names in block.items()}
+    mappings = []
+    for name in net.declare_params(in_shape):
+        path = re.sub(r"/(W|E|b|gamma|beta)$", "", name)
+        if path in sources:
+            tensors = tuple(
+                f"{each}.{'bias' if name.endswith(('/b', '/beta')) else 'weight'}" for each in sources[path]
+            )
+            shares = (net.heads, *[net.key_heads or net.heads] * 2) if len(tensors) == 3 else ()
+            mappings.append(TensorMapping(name, tensors, (1, 0) if name.endswith("/W") else None, shares=shares))
+    return mappings

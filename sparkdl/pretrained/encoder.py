@@ -27,7 +27,7 @@ from sparkdl.fields import check_choice
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.transforms.fold import fuse_sublayers
-from sparkdl.nn.transforms.quantize import quantize_weights
+from sparkdl.nn.transforms.quantize import choose_matrix_types, quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
@@ -35,12 +35,13 @@ from sparkdl.pretrained import heads
 from sparkdl.pretrained._chat_config import build_chat_format
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, ROUND_OFFSET, describe_stretching
-from sparkdl.pretrained._sentence_config import build_head, name_prompts
+from sparkdl.pretrained._sentence_config import build_head, build_output_arguments, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
-from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
+from sparkdl.pretrained.architectures import TensorMapping
 from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
-from sparkdl.pretrained.decoders import ANSWERS, DECODERS, build_decoder
+from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.images import ImageProcessor, describe_processor
+from sparkdl.pretrained.registry import get_family
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, merge_lora_adapters, to_transformers
@@ -54,6 +55,7 @@ from sparkdl.storage.tensors import select_and_strip_prefix
 log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 1
+UNEXPORTED_KEYS = ("dtype", "torch_dtype", "auto_map")  # of config.json; an export has float32 weights and no code
 LORA_RANK = 8
 TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
 BATCH_TEXTS = 4096  # tokenized together
@@ -113,11 +115,11 @@ class Encoder:
     @property
     def tensor_mappings(self) -> list[TensorMapping]:
         """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
-        if self.head == ANSWERS:
-            return build_decoder(self.configs[CONFIG])[1]
-        config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
-        _, mappings = ARCHITECTURES[config["model_type"]].build(config)
-        head = heads.map_hidden_layer(heads.get_layout(config, self.head)) if self.head else build_head(self.configs)[1]
+        config = self.configs[CONFIG]
+        prefix = "body/" if self.modality == "image" else ""
+        _, mappings = get_family(config).build(config)
+        layout = heads.get_layout(config, self.head)
+        head = heads.map_hidden_layer(layout) if layout else build_head(self.configs)[1]
         return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in (*mappings, *head)]
 
     @property
@@ -293,11 +295,13 @@ class Encoder:
             )
 
     def remove_head(self) -> Encoder:
-        """Return the encoder of a classifier as `load` gives it, with mean pooling for texts.
+        """Return the encoder of a classifier as `load` gives it. BERT and its relatives then have mean pooling.
 
         :meta private:
         """
-        body, _ = ARCHITECTURES[self.configs[CONFIG]["model_type"]].build(self.configs[CONFIG])
+        body, _ = get_family(self.configs[CONFIG]).build(self.configs[CONFIG])
+        if isinstance(self.processor, Tokenizer):
+            body = replace(body, **build_output_arguments(self.configs, self.processor._count_prompt_tokens()))
         net: Any = replace(self.net, body=body) if isinstance(self.net, ImageEncoder) else body
         return replace(self, net=net, head="") if self.head else self
 
@@ -316,7 +320,7 @@ class Encoder:
         """
         config = self.configs[CONFIG]
         tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
-        names = {"architectures": [(ARCHITECTURES | DECODERS)[config["model_type"]].model_class]}
+        names = {"architectures": [get_family(config).model_class]}
         self._publish(os.fspath(path), {**config, **names}, tensors, overwrite)
 
     def export_with_head(self, path: str | os.PathLike[str], output: heads.OutputLayer, overwrite: bool) -> None:
@@ -325,17 +329,22 @@ class Encoder:
         :meta private:
         """
         config = self.configs[CONFIG]
+        if (layout := heads.get_layout(config, self.head)) is None:
+            raise ConfigError(
+                f"transformers has no classifier with the pooling and the bias of this head on {self.name!r}. Call "
+                "model.save(path) for the whole model, or model.get_encoder().export(path) for its encoder."
+            )
         body = to_transformers(self._dequantize_weights(), self.tensor_mappings)
         body |= {name: value for name, value in self.pooler.items() if not name.startswith("pooler.")}
         if self.head == "words":
             encode = load_tokenizer(cast(Tokenizer, self.processor).definition).encode
             if encode(["a", "a"], is_pretokenized=True).ids != encode("a a").ids:
                 log.warning("%s was trained without add_prefix_space. In transformers, join its words by spaces", path)
-        tensors = heads.name_tensors(config, self.head, body, output)
+        tensors = heads.name_tensors(config, layout, body, output)
         self._publish(os.fspath(path), heads.describe_head(config, self.head, output), tensors, overwrite)
 
     def _publish(self, path: str, config: Mapping[str, Any], tensors: Mapping[str, Array], overwrite: bool) -> None:
-        configs = {**self.configs, CONFIG: {key: config[key] for key in config if key not in ("dtype", "torch_dtype")}}
+        configs = {**self.configs, CONFIG: {key: config[key] for key in config if key not in UNEXPORTED_KEYS}}
         configs.pop(ADAPTER_CONFIG, None)  # the weights include that adapter
         if isinstance(self.processor, Tokenizer):  # a stored encoder may have been trained without these options
             applied = {key: getattr(self.processor, key) for key in ("truncation_side", "split_special_tokens")}
@@ -389,12 +398,11 @@ class Encoder:
                 ImageProcessor._from_record(settings) if isinstance(net, ImageEncoder) else Tokenizer(**settings)
             )
             weights: dict[str, Any] = select_and_strip_prefix("weights/", tensors)
-            weights |= {
-                name: Int8Matrix.from_quantized(weights[name], scale)
-                for name, scale in select_and_strip_prefix("scales/", tensors).items()
-            }
             pooler = select_and_strip_prefix("pooler/", tensors)
             encoder = cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
+            types = choose_matrix_types(net, encoder.in_shape)
+            for name, scale in select_and_strip_prefix("scales/", tensors).items():
+                weights[name] = types.get(name, Int8Matrix)(**vars(Int8Matrix.from_quantized(weights[name], scale)))
             return replace(encoder, head=record.get("head", ""))
         except (ValueError, KeyError, TypeError) as e:
             raise ModelFormatError(f"The stored encoder is damaged: {type(e).__name__}: {e}") from e

@@ -16,7 +16,8 @@ from sparkdl import nn
 from sparkdl._typing import Array, Label
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
-from sparkdl.pretrained.architectures import ARCHITECTURES, Config, TensorMapping
+from sparkdl.pretrained.architectures import Config, Layout, TensorMapping
+from sparkdl.pretrained.registry import get_family
 
 CLASS_SUFFIXES = {"texts": "SequenceClassification", "words": "TokenClassification", "images": "ImageClassification"}
 TYPED_LABELS = "sparkdl_labels"  # in config.json, because id2label turns numbers and Booleans into strings
@@ -24,28 +25,6 @@ SINGLE_LABEL = "single_label_classification"  # like the next two, a `problem_ty
 MULTI_LABEL = "multi_label_classification"
 REGRESSION = "regression"
 INITIAL_STD = 0.02  # of a hidden layer that the checkpoint lacks
-
-
-class Layout(NamedTuple):
-    """The pooling of a classifier, and the Hugging Face modules of its output layer and of any hidden layer."""
-
-    pooling: str = "cls"
-    output: str = "classifier"
-    hidden: str = ""
-    activation: nn.Layer = nn.Tanh()
-
-
-ROBERTA = Layout(output="classifier.out_proj", hidden="classifier.dense")
-LAYOUTS = {  # by model_type
-    "bert": Layout(hidden="pooler.dense"),
-    "distilbert": Layout(hidden="pre_classifier", activation=nn.ReLU()),
-    "roberta": ROBERTA,
-    "xlm-roberta": ROBERTA,
-    "mpnet": ROBERTA,
-    "resnet": Layout(output="classifier.1"),
-    "vit": Layout(),
-    "dinov2": Layout(pooling="cls+mean_after_cls"),
-}
 
 
 class OutputLayer(NamedTuple):
@@ -63,33 +42,44 @@ def find_head(config: Config) -> str | None:
     return next((head for head, suffix in CLASS_SUFFIXES.items() if any(c.endswith(suffix) for c in classes)), None)
 
 
-def get_layout(config: Config, head: str) -> Layout:
-    """Return the layout of one of an architecture's heads."""
-    return Layout(pooling="none") if head == "words" else LAYOUTS[config["model_type"]]
+def get_layout(config: Config, head: str) -> Layout | None:
+    """Return the layout of a family's head. None, for no head or an embedding model, keeps the model's own pooling."""
+    classifier = get_family(config).classifier
+    if not head or classifier is None:
+        return None
+    layout = classifier(config)
+    return (layout if layout.serves_taggers else Layout())._replace(pooling="none") if head == "words" else layout
 
 
 def add_head(body: nn.Layer, layout: Layout) -> Any:
     """Return the encoder with the pooling and the hidden layer of a head."""
     if not isinstance(body, PackedTransformer):
         return body
-    hidden = nn.Sequential([nn.Dense(body.width), layout.activation]) if layout.hidden else None
-    return replace(body, pooling=layout.pooling, head=hidden)
+    layers = [nn.Dense(body.width, bias=layout.has_bias), layout.activation, *[body.norm_layer] * bool(layout.norm)]
+    return replace(body, pooling=layout.pooling, head=nn.Sequential(layers) if layout.hidden else None)
 
 
 def map_hidden_layer(layout: Layout) -> list[TensorMapping]:
     """Map the parameters of a head's hidden layer, if any, to their tensors."""
-    weights = TensorMapping("head/dense_0/W", (f"{layout.hidden}.weight",), (1, 0))
-    return [weights, TensorMapping("head/dense_0/b", (f"{layout.hidden}.bias",))] if layout.hidden else []
+    mappings = [TensorMapping("head/dense_0/W", (f"{layout.hidden}.weight",), (1, 0))]
+    if layout.has_bias:
+        mappings.append(TensorMapping("head/dense_0/b", (f"{layout.hidden}.bias",)))
+    if layout.norm:
+        mappings.append(TensorMapping("head/layer_norm_2/gamma", (f"{layout.norm}.weight",)))
+    return mappings if layout.hidden else []
 
 
 def read_output_layer(config: Config, head: str, tensors: dict[str, Array]) -> OutputLayer | None:
     """Return the checkpoint's output layer if it has this head. Add a new hidden layer to `tensors`, in place."""
-    layout = get_layout(config, head)
+    if (layout := get_layout(config, head)) is None:
+        return None
     if find_head(config) != head:
         if layout.hidden and f"{layout.hidden}.weight" not in tensors:
-            width = config.get("hidden_size") or config["dim"]
-            initial = np.random.default_rng(0).normal(0, INITIAL_STD, (width, width)).astype(np.float32)
-            tensors |= {f"{layout.hidden}.weight": initial, f"{layout.hidden}.bias": np.zeros(width, np.float32)}
+            width = get_family(config).build(config)[0].width
+            W = np.random.default_rng(0).normal(0, INITIAL_STD, (width, width))
+            initial = {"W": W, "b": np.zeros(width), "gamma": np.ones(width)}
+            for name, (source,), *_ in map_hidden_layer(layout):
+                tensors[source] = initial[name.rpartition("/")[2]].astype(np.float32)
         return None
     if f"{layout.output}.weight" not in tensors:
         raise InvalidValueError(f"the weights lack {layout.output}.weight, which the head in config.json requires")
@@ -104,19 +94,19 @@ def describe_head(config: Config, head: str, output: OutputLayer) -> dict[str, A
     given = config.get("id2label", {})
     if len(given) == len(names) and _read_labels(config, len(names)) == output.labels:  # which restores repeated names
         names = [given.get(str(i), name) for i, name in enumerate(names)]
-    family = ARCHITECTURES[config["model_type"]].model_class.removesuffix("Model")
+    family = get_family(config).model_class.removesuffix("Model")
     kept = {key: value for key, value in config.items() if key not in ("num_labels", "_num_labels")}
     labels: dict[str, Any] = {"id2label": dict(enumerate(names)), "label2id": {name: i for i, name in enumerate(names)}}
     labels[TYPED_LABELS] = output.labels
     return kept | labels | {"architectures": [f"{family}For{CLASS_SUFFIXES[head]}"], "problem_type": output.problem}
 
 
-def name_tensors(config: Config, head: str, body: Mapping[str, Array], output: OutputLayer) -> dict[str, Array]:
+def name_tensors(config: Config, layout: Layout, body: Mapping[str, Array], output: OutputLayer) -> dict[str, Array]:
     """Return the tensors of the encoder and of the output layer, by their names in a model with this head."""
-    prefix = ARCHITECTURES[config["model_type"]].prefix
-    named = {name if "classifier" in name else prefix + name: value for name, value in body.items()}
-    module = get_layout(config, head).output
-    return named | {f"{module}.weight": np.ascontiguousarray(output.W.T), f"{module}.bias": output.b}
+    prefix = get_family(config).prefix
+    outside = [mapping.sources[0] for mapping in map_hidden_layer(layout) if not layout.is_in_encoder]
+    named = {name if name in outside else prefix + name: value for name, value in body.items()}
+    return named | {f"{layout.output}.weight": np.ascontiguousarray(output.W.T), f"{layout.output}.bias": output.b}
 
 
 def _read_labels(config: Config, count: int) -> tuple[Label, ...]:

@@ -19,16 +19,18 @@ from sparkdl.fields import PretrainedName
 from sparkdl.limits import format_bytes
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
-from sparkdl.pretrained import _dinov2, _sentence_config, heads, timm
+from sparkdl.pretrained import _sentence_config, heads, timm
 from sparkdl.pretrained._chat_config import read_chat_files
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
 from sparkdl.pretrained.adapters import describe_adapted_model, merge_adapter
-from sparkdl.pretrained.architectures import ARCHITECTURES, Architecture
+from sparkdl.pretrained.architectures import Architecture
 from sparkdl.pretrained.chat import load_tokenizer
-from sparkdl.pretrained.decoders import ANSWERS, DECODERS, EMBEDDINGS, OUTPUTS
+from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.encoder import Encoder
+from sparkdl.pretrained.families.llama import EMBEDDINGS, OUTPUTS
+from sparkdl.pretrained.registry import ENCODER_SUFFIX, FAMILIES, check_config, get_family
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, from_transformers
@@ -36,20 +38,10 @@ from sparkdl.resources import available_memory
 
 log = logging.getLogger(__name__)
 
-FAMILIES = ARCHITECTURES | DECODERS
 WEIGHT_COPIES = 2  # that the driver holds at least: the loaded weights, and the parameter vector
 CHAT_LENGTH = 1024  # the default max_length of a language model
 MIN_LENGTH = 3  # two special tokens and one of the text
 BUFFERS = r".*\.(position_ids|token_type_ids|inv_freq|num_batches_tracked)$"
-VIT_MODULES = {  # their names in transformers 5, which only adapters store, and in checkpoints
-    r"^layers\.(\d+)\.mlp\.fc1": r"layers.\1.intermediate.dense",
-    r"^layers\.(\d+)\.mlp\.fc2": r"layers.\1.output.dense",
-    r"^layers\.": "encoder.layer.",
-    r"\.attention\.q_proj": ".attention.attention.query",
-    r"\.attention\.k_proj": ".attention.attention.key",
-    r"\.attention\.v_proj": ".attention.attention.value",
-    r"\.attention\.o_proj": ".attention.output.dense",
-}
 PRETRAINING_LAYERS = r"(cls|lm_head|vocab_\w+|pooler)\.|embeddings\.mask_token"
 
 
@@ -61,7 +53,7 @@ def load(
     *,
     prompt: str | None = None,
 ) -> Encoder:
-    """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, MPNet, ResNet, ViT or DINOv2 model as an encoder.
+    """Load a text or image model of a supported family, such as BERT, Qwen3-Embedding or ResNet, as an encoder.
 
     The folder may hold a LoRA adapter of PEFT, which is merged into its base model.
     Only JSON, vocabulary and safetensors files are read. No code of the model is run. A classifier loses its head, with
@@ -113,7 +105,7 @@ def read_architecture(name: str, revision: str = "") -> Architecture:
     if isinstance(name, PretrainedName) and name.model_type:
         return FAMILIES[name.model_type]
     read = read_model_config if os.path.isdir(name) else _read_cached_config
-    return FAMILIES[read(name, revision)["model_type"]]
+    return get_family(read(name, revision))
 
 
 _read_cached_config = functools.cache(read_model_config)
@@ -134,17 +126,17 @@ def _load_encoder(
     source: ModelSource, max_length: int | None, image_size: int | None, prompt: str | None, head: str
 ) -> Encoder:
     """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
-    configs = _read_config(source, image_size)
-    architecture = FAMILIES[configs[CONFIG]["model_type"]]
+    configs = _read_config(source, image_size, head)
+    architecture = get_family(configs[CONFIG])
     body, _ = architecture.build(configs[CONFIG])
     if isinstance(body, TextDecoder) and head == ANSWERS:
         return _load_language_model(source, configs, body, max_length)
-    if isinstance(body, TextDecoder) and source._has(_sentence_config.MODULES):
-        raise InvalidValueError("embeddings of Llama and Qwen models are not supported. Choose a model such as E5")
     if isinstance(body, TextDecoder):
         raise InvalidValueError("it is a language model. Pass it to sparkdl.fit as the network, or to from_pretrained")
-    if head:
-        body = heads.add_head(body, heads.get_layout(configs[CONFIG], head))
+    if layout := heads.get_layout(configs[CONFIG], head):
+        body = heads.add_head(body, layout)
+    elif head not in ("", "texts"):
+        raise InvalidValueError(f"an embedding model can classify texts, but not {head}. Choose a model such as BERT")
     text_options = {"max_length": max_length, "prompt": prompt}
     for option, value in ({"image_size": image_size} if architecture.modality == "text" else text_options).items():
         if value is not None:
@@ -153,20 +145,22 @@ def _load_encoder(
         encoder = _read_text_encoder(source, configs, body, max_length, prompt, head)
     else:
         configs[PREPROCESSOR] = configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
-        processor, mean, std = read_image_settings(configs[CONFIG], configs[PREPROCESSOR], image_size)
+        processor, mean, std = read_image_settings(
+            configs[CONFIG], configs[PREPROCESSOR], image_size, architecture.processor
+        )
         image_net = ImageEncoder(body, processor.size, mean, std)
         image_net.out_shape((processor.size, processor.size, 3))  # checks the size
         encoder = Encoder(source.name, "", image_net, processor, configs, head=head)
-    rename = functools.partial(_normalize_tensor_name, prefix=architecture.prefix)
+    rename = functools.partial(_normalize_tensor_name, family=architecture)
     tensors = {rename(name): value for name, value in source.read_weights().items()}
     merge_adapter(source, tensors, rename)
     for folder in sorted({_get_folder(mapping.sources[0]) for mapping in encoder.tensor_mappings} - {""}):
         tensors |= {folder + name: value for name, value in source.read_weights(folder=folder).items()}
-    if configs[CONFIG]["model_type"] == "dinov2":
-        _dinov2.adapt_to_image_size(configs[CONFIG], tensors, encoder.in_shape[0])
-    output_layer = heads.read_output_layer(configs[CONFIG], head, tensors) if head else None
+    if architecture.adapt_tensors:
+        architecture.adapt_tensors(configs[CONFIG], tensors, encoder.in_shape[0])
+    output_layer = heads.read_output_layer(configs[CONFIG], head, tensors)
     weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
-    pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", _dinov2.MASK_TOKEN))}
+    pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", "embeddings.mask_token"))}
     source._warn_of_offline_gaps()
     _warn_of_unused_tensors(source, configs[CONFIG], tensors)
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler, output_layer=output_layer)
@@ -203,8 +197,9 @@ def _load_language_model(
 
 def _warn_of_unused_tensors(source: ModelSource, config: dict[str, Any], names: Iterable[str]) -> None:
     """Report the tensors that are left over. A declared head is either used, or reported by `warn_of_dropped_head`."""
-    harmless = BUFFERS if config["model_type"] in DECODERS else f"{BUFFERS}|{PRETRAINING_LAYERS}"
-    expected = harmless + r"|(pre_)?classifier\." * bool(heads.find_head(config))
+    family = get_family(config)
+    head = r"(pre_)?classifier\." if heads.find_head(config) else ""
+    expected = "|".join(filter(None, [BUFFERS, PRETRAINING_LAYERS * (family.modality != "chat"), family.unused, head]))
     if unused := sorted(name for name in names if not re.match(expected, name)):
         log.warning(
             "%s stores %d tensors that its architecture does not use (%s), so its outputs may differ from those of "
@@ -213,18 +208,16 @@ def _warn_of_unused_tensors(source: ModelSource, config: dict[str, Any], names: 
         )
 
 
-def _normalize_tensor_name(name: str, prefix: str) -> str:
+def _normalize_tensor_name(name: str, family: Architecture) -> str:
     """Convert a checkpoint's tensor name to the standard Hugging Face name for the base model.
 
     This handles timm models, models with a task head and early BERT checkpoints.
     """
-    name = timm.convert_tensor_name(name).removeprefix(prefix)
-    for pattern, replacement in VIT_MODULES.items():
-        name = re.sub(pattern, replacement, name)
+    name = family.rename(name.removeprefix(family.prefix))
     return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
 
 
-def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
+def _read_config(source: ModelSource, image_size: int | None, head: str = "") -> dict[str, Any]:
     """Read config.json, check that the architecture is supported, and return the configurations by file name."""
     adapted = describe_adapted_model(source._adapter)
     if (config := source.read_json(CONFIG)) is None:
@@ -232,18 +225,11 @@ def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
     config |= adapted
     if config.get("architecture") in timm.RESNETS:
         return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config, image_size=image_size), strict=True))
-    if config.get("model_type") not in FAMILIES:
-        raise InvalidValueError(
-            f"the architecture {config.get('architecture') or config.get('model_type')!r} is not supported. Choose a "
-            f"model of type {', '.join(FAMILIES)}, or timm's {', '.join(timm.RESNETS)}"
-        )
-    if config.get("auto_map"):
-        raise InvalidValueError(
-            "the model needs its own Python code (auto_map), which is never run. Choose another model"
-        )
-    others = [name for name in config.get("architectures") or () if not name.endswith("ForCausalLM")]
-    if config["model_type"] in DECODERS and others:
-        raise InvalidValueError(f"a Llama or Qwen model must generate text; got a {others[0]}. Choose another model")
+    # An embedding model may name the class of the language model that it was trained from.
+    encoder = FAMILIES.get(f"{config.get('model_type')}{ENCODER_SUFFIX}")
+    if encoder and head != ANSWERS and not adapted and _sentence_config.has_pooling(source):
+        config["architectures"] = [encoder.model_class]
+    check_config(config)
     return {CONFIG: config} | ({ADAPTER_CONFIG: source._adapter} if source._adapter else {})
 
 
@@ -256,7 +242,8 @@ def _read_text_encoder(
     head: str,
 ) -> Encoder:
     """Build a text encoder without weights, and add the files of its tokenizer and pooling to `configs`."""
-    configs |= {} if head else _sentence_config.read_configs(source)
+    has_own_pooling = heads.get_layout(configs[CONFIG], head) is None
+    configs |= _sentence_config.read_configs(source) if has_own_pooling else {}
     prompt = _sentence_config.choose_prompt(configs, prompt, body.width)
     tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length, head)
     tokenizer = replace(tokenizer, prompt=prompt)
@@ -265,8 +252,10 @@ def _read_text_encoder(
             f"the tokenizer has {size:,} tokens, but the model embeds only {body.vocabulary:,}. The tokenizer and the "
             "weights must come from the same model"
         )
-    if not head:
+    if has_own_pooling:
         body = replace(body, **_sentence_config.build_output_arguments(configs, tokenizer._count_prompt_tokens()))
+    if head:  # the values of a unit vector are too small for the learning rate of an output layer
+        body = replace(body, normalize=False, output_dim=0)
     return Encoder(source.name, "", body, tokenizer, configs, head=head)
 
 
@@ -291,7 +280,7 @@ def _read_tokenizer(
         return Tokenizer(build_legacy_definition(source, options), max_length, lowercase)
     # Without a space before every word, transformers cannot give a list of words the tokens of their text.
     is_new_tagger = head == "words" != heads.find_head(configs[CONFIG])
-    adds_space = is_new_tagger and configs[CONFIG]["model_type"] == "roberta" and source.adds_prefix_space
+    adds_space = is_new_tagger and get_family(configs[CONFIG]).needs_prefix_space and source.adds_prefix_space
     options |= {"add_prefix_space": True} if adds_space else {}
     definition = build_definition(source, options, configs[CONFIG], lowercase)
     return Tokenizer(

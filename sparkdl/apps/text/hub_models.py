@@ -37,7 +37,8 @@ from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head
 from sparkdl.nn.transforms.transfer import pack_parameters
 from sparkdl.pretrained.heads import MULTI_LABEL, REGRESSION, OutputLayer, find_head
-from sparkdl.pretrained.loading import FAMILIES, read_model_config
+from sparkdl.pretrained.loading import read_model_config
+from sparkdl.pretrained.registry import get_family
 from sparkdl.tasks.registry import attach_task, choose_task
 
 PRETRAINING = re.compile(r"(Model|ForMaskedLM|ForPreTraining)$")  # the classes without the head of a task
@@ -55,7 +56,7 @@ def from_pretrained(
     """Load a finished classifier of texts or images, a tagger, a reranker or a language model of transformers.
 
     The probabilities are those of transformers' `pipeline`. A reranker has one output, the probability of a match.
-    A language model of the Llama and Qwen families generates greedy answers; see `TrainedModel.with_generation`.
+    A language model generates greedy answers; see `TrainedModel.with_generation`.
     A model without a head predicts embeddings. A row whose inputs are all null gets no prediction.
 
     Args:
@@ -87,7 +88,7 @@ def from_pretrained(
 
 def _load_finished_model(name: str, features: Any, label: str | None, revision: str, max_length: int) -> TrainedModel:
     config = read_model_config(name, revision)
-    modality = FAMILIES[config["model_type"]].modality
+    modality = get_family(config).modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
     columns: Any = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
     if modality == "chat":

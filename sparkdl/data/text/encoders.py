@@ -192,7 +192,11 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
 def find_model_type(name: str, tensors: Mapping[str, Array]) -> str:
     """Return the `model_type` of the pretrained model `name` in the output of `encoders_to_tensors`, or else ""."""
     records = (json.loads(value.tobytes()) for key, value in tensors.items() if re.fullmatch(r"\d+/description", key))
-    return next((record["configs"]["config.json"]["model_type"] for record in records if record["name"] == name), "")
+    if (record := next((each for each in records if each["name"] == name), None)) is None:
+        return ""
+    from sparkdl.pretrained.registry import get_family
+
+    return get_family(record["configs"]["config.json"]).model_type
 
 
 def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:

@@ -10,7 +10,7 @@ from sparkdl.nn.generation import generate_tokens
 from sparkdl.nn.layers import packed_transformer
 from sparkdl.nn.transforms.transfer import pack_parameters
 from sparkdl.ops import vocabulary
-from sparkdl.pretrained.decoders import build_decoder
+from sparkdl.pretrained.registry import ARCHITECTURES
 from sparkdl.pretrained.weights import from_transformers, to_transformers
 
 torch = pytest.importorskip("torch")
@@ -43,7 +43,7 @@ def pair(request):
     module = transformers.AutoModelForCausalLM.from_config(config).double().eval()
     for tensor in module.parameters():
         tensor.data += 0.3 * torch.randn_like(tensor)
-    net, mappings = build_decoder(config.to_dict())
+    net, mappings = ARCHITECTURES[family].build(config.to_dict())
     tensors = {name: value.detach().numpy() for name, value in module.named_parameters()}
     weights = from_transformers(tensors, mappings, net.declare_params((8,)))
     assert not tensors
@@ -117,4 +117,4 @@ def test_greedy_answers_agree_in_a_batch_that_shrinks(pair):
 )
 def test_other_settings_are_refused(change):
     with pytest.raises(ValueError, match="Choose another model"):
-        build_decoder({"model_type": "llama", "max_position_embeddings": 64, **SIZES, **change})
+        ARCHITECTURES["llama"].build({"model_type": "llama", "max_position_embeddings": 64, **SIZES, **change})

@@ -8,13 +8,33 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.pretrained.architectures import (
+    Config,
+    Layout,
+    Network,
+    TensorMapping,
+    require_supported_options,
+)
+from sparkdl.pretrained.families import vit
 
+BLOCK = vit.BLOCK | {"norm1": "norm1", "up": "mlp.fc1", "down": "mlp.fc2", "norm2": "norm2"}
 POSITIONS = "embeddings.position_embeddings"
-MASK_TOKEN = "embeddings.mask_token"  # only pretraining uses it
 CUBIC = -0.75  # the coefficient of PyTorch's bicubic kernel; Pillow's is -0.5
 
 
-def adapt_to_image_size(config: dict[str, Any], tensors: dict[str, Array], size: int) -> None:
+def _build(config: Config) -> Network:
+    require_supported_options(config, use_swiglu_ffn=False)
+    hidden = int(config["hidden_size"] * config.get("mlp_ratio", 4))
+    net, mappings = vit.build({"layer_norm_eps": 1e-6, **config, "intermediate_size": hidden}, BLOCK, layer_scale=True)
+    scales = [
+        TensorMapping(f"block_{i}/{name}/scale", (f"encoder.layer.{i}.layer_scale{j}.lambda1",))
+        for i in range(net.depth)
+        for j, name in enumerate(("out", "down"), 1)
+    ]
+    return net, [*mappings, *scales]
+
+
+def _adapt_to_image_size(config: dict[str, Any], tensors: dict[str, Array], size: int) -> None:
     """Interpolate the position embeddings once, in place, as transformers does in every forward pass."""
     config["image_size"] = size
     if POSITIONS in tensors:
@@ -39,3 +59,14 @@ def _build_bicubic_matrix(old: int, new: int) -> Array:
     matrix = np.zeros((new, old))
     np.add.at(matrix, (np.arange(new)[:, None], taps.clip(0, old - 1)), weights)
     return matrix
+
+
+ARCHITECTURE = vit.ARCHITECTURE._replace(
+    model_type="dinov2",
+    model_class="Dinov2Model",
+    prefix="dinov2.",
+    build=_build,
+    classifier=lambda _: Layout(pooling="cls+mean_after_cls"),
+    processor="Bit",
+    adapt_tensors=_adapt_to_image_size,
+)

@@ -1,0 +1,103 @@
+"""The supported families of pretrained models, and the checks of a config.json before any weights are read."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+import re
+from collections.abc import Callable
+from dataclasses import fields
+from functools import partial
+
+from sparkdl import nn
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.layers.transformer_options import TransformerOptions
+from sparkdl.pretrained import families, timm
+from sparkdl.pretrained.architectures import Architecture, Config, Network, require_supported_options
+from sparkdl.pretrained.families.llama import OUTPUTS
+
+ENCODER_SUFFIX = ":encoder"  # after a language model's type, it names the embedding models with that network
+ARITHMETIC = re.compile(  # in the name of a key, which then probably changes the outputs
+    "rope|rotary|alibi|relative|softcap|scal|multiplier|expert|moe_|window|layer_types|bias|norm|causal|bidirectional"
+    "|parallel|quantiz|conv_|clip_qkv|sink|_act$|_activation$|^activation_|embedding_size|head_(size|dim)"
+)
+IMPORTER = "load the model with transformers, and pass that torch.nn.Module to sparkdl.fit"
+GENERATOR = re.compile("CausalLM|LMHead|ConditionalGeneration")
+
+
+def _build_encoder(build_decoder: Callable[[Config], Network], config: Config) -> Network:
+    """Build the blocks of a language model as a `TextEncoder`, whose tensors lack the prefix "model."."""
+    decoder, mappings = build_decoder(config)
+    options = {field.name: getattr(decoder, field.name) for field in fields(TransformerOptions)}
+    options |= {"pooling": "mean", "causal": not config.get("use_bidirectional_attention")}
+    net = nn.TextEncoder(vocabulary=decoder.vocabulary, positions=decoder.positions, learned_positions=False, **options)
+    kept = [each for each in mappings if each.sources != (OUTPUTS,)]
+    return net, [each._replace(sources=tuple(s.removeprefix("model.") for s in each.sources)) for each in kept]
+
+
+def _derive_encoder(family: Architecture) -> Architecture:
+    """Return the family of the embedding models that have a language model's blocks."""
+    return family._replace(
+        model_type=family.model_type + ENCODER_SUFFIX,
+        model_class=family.encoder_class or family.model_class.replace("ForCausalLM", "Model"),
+        prefix="model.",
+        modality="text",
+        build=partial(_build_encoder, family.build),
+        is_strict=True,
+    )
+
+
+# The modules are not listed here, so that a new family is one file.
+_MODULES = [
+    importlib.import_module(f"{families.__name__}.{each.name}") for each in pkgutil.iter_modules(families.__path__)
+]
+ARCHITECTURES: dict[str, Architecture] = {each.ARCHITECTURE.model_type: each.ARCHITECTURE for each in _MODULES}
+_ENCODERS = [_derive_encoder(family) for family in ARCHITECTURES.values() if family.modality == "chat"]
+FAMILIES = ARCHITECTURES | {family.model_type: family for family in _ENCODERS}
+
+
+def get_family(config: Config) -> Architecture:
+    """Return the family of a supported config.json. A language model without its output layer is an encoder."""
+    family = ARCHITECTURES[config["model_type"]]
+    if family.modality == "chat" and any(name.endswith("Model") for name in config.get("architectures") or ()):
+        return FAMILIES[family.model_type + ENCODER_SUFFIX]
+    return family
+
+
+def check_config(config: Config) -> None:
+    """Raise ValueError unless a family computes what config.json describes. Say if the PyTorch importer may serve."""
+    try:
+        _check_family(config)
+    except ValueError as e:
+        if GENERATOR.search(str(config.get("architectures"))):
+            raise InvalidValueError(f"{str(e).rstrip('.')}. The PyTorch importer cannot generate text either") from e
+        raise InvalidValueError(
+            f"{str(e).rstrip('.')}. To train and score it with the PyTorch importer, {IMPORTER}"
+        ) from e
+
+
+def _check_family(config: Config) -> None:
+    if config.get("model_type") not in ARCHITECTURES:
+        raise InvalidValueError(
+            f"the architecture {config.get('architecture') or config.get('model_type')!r} is not supported. Choose a "
+            f"model of type {', '.join(ARCHITECTURES)}, or timm's {', '.join(timm.RESNETS)}"
+        )
+    family = get_family(config)
+    if config.get("auto_map") and not family.has_own_code:
+        raise InvalidValueError(
+            "the model needs its own Python code (auto_map), which is never run. Choose another model"
+        )
+    if family.modality == "chat":
+        require_supported_options(config, use_bidirectional_attention=False)
+        if others := [name for name in config.get("architectures") or () if not name.endswith("ForCausalLM")]:
+            raise InvalidValueError(
+                f"a model of type {family.model_type} must generate text or embeddings; got a {others[0]}. Choose "
+                "another model"
+            )
+    family.build(config)
+    for key, value in config.items() if family.is_strict else ():
+        if value and ARITHMETIC.search(key) and not re.fullmatch(family.settings, key):
+            raise InvalidValueError(
+                f"{key}={value!r} in config.json is not supported for the type {config['model_type']}. If the setting "
+                "has no effect, remove it from a copy of the model. Choose another model otherwise"
+            )
