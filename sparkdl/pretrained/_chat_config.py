@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,6 +15,8 @@ from sparkdl.pretrained.source import ModelSource
 GENERATION_CONFIG = "generation_config.json"
 # For an export. The classes of single architectures replace parts of tokenizer.json with their own rules.
 PLAIN_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast", "model_input_names": ["input_ids", "attention_mask"]}
+TEMPLATE_DATE = datetime.datetime(2025, 7, 1)  # for every chat, so that a fit and its answers can be repeated
+CLOCK_CALL = re.compile(r"""strftime_now\(\s*(['"])(.*?)\1\s*\)""")
 TRIAL_CHAT = ({"role": "user", "content": "Why?"}, {"role": "assistant", "content": "Because."})
 
 
@@ -37,7 +41,7 @@ def read_chat_files(source: ModelSource, config: Mapping[str, Any]) -> tuple[str
     listed = [generation.get("eos_token_id"), config.get("eos_token_id"), own]
     stops = [token for each in listed for token in (each if isinstance(each, list) else [each]) if token is not None]
     configs = {
-        TOKENIZER_CONFIG: options | PLAIN_TOKENIZER | {"chat_template": template},
+        TOKENIZER_CONFIG: options | PLAIN_TOKENIZER | {"chat_template": _fix_date(template)},
         GENERATION_CONFIG: generation | {"eos_token_id": list(dict.fromkeys(stops))},
     }
     build_chat_format(definition, configs).encode_example(TRIAL_CHAT)
@@ -49,6 +53,13 @@ def build_chat_format(definition: str, configs: Mapping[str, Any]) -> ChatFormat
     options = configs[TOKENIZER_CONFIG]
     stops = tuple(configs[GENERATION_CONFIG]["eos_token_id"])
     return ChatFormat(definition, options["chat_template"], _list_special_tokens(options), stops)
+
+
+def _fix_date(template: str) -> str:
+    """Replace each call of the clock by TEMPLATE_DATE, unless the template has its own date for a missing clock."""
+    if re.search(r"strftime_now\s+is\b", template):
+        return template
+    return CLOCK_CALL.sub(lambda call: call[1] + TEMPLATE_DATE.strftime(call[2]) + call[1], template)
 
 
 def _add_listed_tokens(definition: str, options: Mapping[str, Any]) -> str:

@@ -23,6 +23,7 @@ Options = dict[str, Any]
 BERT_TOKENS = {f"{name}_token": f"[{name.upper()}]" for name in ("unk", "sep", "pad", "cls", "mask")}
 ROBERTA_TOKENS = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>", "sep_token": "</s>"}
 ROBERTA_TOKENS |= {"pad_token": "<pad>", "cls_token": "<s>", "mask_token": "<mask>"}
+DEBERTA_TOKENS = BERT_TOKENS | {"bos_token": "[CLS]", "eos_token": "[SEP]"}
 CLASSES: dict[str, tuple[str | None, Options]] = {  # the type of the vocabulary, and the default special tokens
     "BertTokenizer": ("WordPiece", BERT_TOKENS),
     "ConvBertTokenizer": ("WordPiece", BERT_TOKENS),
@@ -34,6 +35,10 @@ CLASSES: dict[str, tuple[str | None, Options]] = {  # the type of the vocabulary
     "BartTokenizer": ("BPE", ROBERTA_TOKENS),
     "RobertaTokenizer": ("BPE", ROBERTA_TOKENS),
     "XLMRobertaTokenizer": ("Unigram", ROBERTA_TOKENS),
+    "CamembertTokenizer": ("Unigram", ROBERTA_TOKENS),
+    "DebertaV2Tokenizer": ("Unigram", DEBERTA_TOKENS),
+    "GemmaTokenizer": (None, {}),  # like the next, it rebuilds the stages that its models' tokenizer.json has
+    "Qwen2Tokenizer": (None, {}),
     "PreTrainedTokenizer": (None, {}),
     "TokenizersBackend": (None, {}),
 }
@@ -70,7 +75,9 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
             f"{name} needs a {kind} vocabulary; got {actual} in tokenizer.json. Correct tokenizer_class in "
             f"{TOKENIZER_CONFIG}"
         )
-    if kind:
+    if name == "DebertaV2Tokenizer":
+        _replace_deberta_stages(tokenizer, settings, definition.get("normalizer"))
+    elif kind:
         _replace_stages(tokenizer, kind, settings, definition.get("normalizer"))
     _add_tokens(tokenizer, added, settings)
     library = import_optional_module("tokenizers")
@@ -78,7 +85,9 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
         keys = ("bos_token", "eos_token") if kind == "Unigram" else ("cls_token", "sep_token")
         first, last = ((token, tokenizer.token_to_id(token)) for token in (_get_text(settings[key]) for key in keys))
         processors = library.processors
-        processor = processors.BertProcessing if default_tokens is BERT_TOKENS else processors.RobertaProcessing
+        processor = (
+            processors.BertProcessing if default_tokens["cls_token"] == "[CLS]" else processors.RobertaProcessing
+        )
         tokenizer.post_processor = processor(last, first)
     if lowercase:
         stages = [] if tokenizer.normalizer is None else [tokenizer.normalizer]
@@ -97,6 +106,14 @@ def build_legacy_definition(source: ModelSource, options: Options) -> str:
     if (normalizer := definition.get("normalizer")) and normalizer["type"] == "BertNormalizer":
         normalizer["lowercase"] = options.get("do_lower_case", normalizer["lowercase"])
     return json.dumps(definition)
+
+
+def add_prefix_space(definition: str) -> str:
+    """Return the content of a byte-level tokenizer.json that reads a space before the first word."""
+    tokenizer = _parse_definition(definition)
+    if hasattr(tokenizer.pre_tokenizer, "add_prefix_space"):
+        tokenizer.pre_tokenizer.add_prefix_space = True
+    return str(tokenizer.to_str())
 
 
 def add_tokens_to_definition(definition: str, added: list[Options]) -> str:
@@ -157,12 +174,33 @@ def _replace_stages(tokenizer: Any, kind: str, options: Options, normalizer: Opt
         tokenizer.model.dropout = None
         tokenizer.model.unk_token = None
     else:
-        stages = normalizer.get("normalizers", [normalizer]) if normalizer else []
-        maps = [base64.b64decode(stage["precompiled_charsmap"]) for stage in stages if stage["type"] == "Precompiled"]
-        tokenizer.normalizer = library.normalizers.Precompiled(maps[0]) if maps else library.normalizers.Sequence([])
+        tokenizer.normalizer = _read_character_map(normalizer) or library.normalizers.Sequence([])
         scheme = "always" if options.get("add_prefix_space", True) else "never"
         stages = [splitters.WhitespaceSplit(), splitters.Metaspace(prepend_scheme=scheme)]
         tokenizer.pre_tokenizer = splitters.Sequence(stages)
+
+
+def _replace_deberta_stages(tokenizer: Any, options: Options, normalizer: Options | None) -> None:
+    """Set the normalizer and the pre-tokenizer of DeBERTa's tokenizer class, in place."""
+    library = import_optional_module("tokenizers")
+    steps = library.normalizers
+    stages = [steps.Lowercase()] if options.get("do_lower_case") else []
+    if character_map := _read_character_map(normalizer):
+        stages += [character_map, steps.Strip(left=False), steps.Replace(library.Regex(" {2,}"), " ")]
+    else:
+        stages += [steps.Replace(library.Regex(r"\s{2,}|[\n\r\t]"), " "), steps.NFC(), steps.Strip(left=False)]
+    tokenizer.normalizer = steps.Sequence(stages)
+    splitters = library.pre_tokenizers
+    spaces = splitters.Metaspace(prepend_scheme="always" if options.get("add_prefix_space", True) else "first")
+    punctuation = [splitters.Punctuation()] if options.get("split_by_punct") else []
+    tokenizer.pre_tokenizer = splitters.Sequence([*punctuation, spaces])
+
+
+def _read_character_map(normalizer: Options | None) -> Any:
+    """Return SentencePiece's stage of the normalizer in a tokenizer.json, or None if there is none."""
+    stages = normalizer.get("normalizers", [normalizer]) if normalizer else []
+    maps = [base64.b64decode(stage["precompiled_charsmap"]) for stage in stages if stage["type"] == "Precompiled"]
+    return import_optional_module("tokenizers").normalizers.Precompiled(maps[0]) if maps else None
 
 
 def _add_tokens(tokenizer: Any, added: list[Options], options: Options) -> None:

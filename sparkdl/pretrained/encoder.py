@@ -35,7 +35,7 @@ from sparkdl.pretrained import heads
 from sparkdl.pretrained._chat_config import build_chat_format
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, ROUND_OFFSET, describe_stretching
-from sparkdl.pretrained._sentence_config import build_head, build_output_arguments, name_prompts
+from sparkdl.pretrained._sentence_config import SENTENCE_CONFIG, build_head, build_output_arguments, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import TensorMapping
 from sparkdl.pretrained.chat import ChatFormat, load_tokenizer
@@ -274,6 +274,15 @@ class Encoder:
             A new encoder.
         """
         return replace(self, weights=merge_lora_adapters(weights), _exact=None)
+
+    def with_max_length(self, max_length: int) -> Encoder:
+        """Return a text encoder that truncates texts, also in its export, to this number of tokens.
+
+        :meta private:
+        """
+        keys = {TOKENIZER_CONFIG: "model_max_length", SENTENCE_CONFIG: "max_seq_length"}
+        configs = {name: own | {keys[name]: max_length} if name in keys else own for name, own in self.configs.items()}
+        return replace(self, processor=replace(cast(Tokenizer, self.processor), max_length=max_length), configs=configs)
 
     def without_weights(self) -> Encoder:
         """Return a copy of the encoder without its weights, which can only preprocess texts or images.

@@ -23,7 +23,12 @@ from sparkdl.pretrained import _sentence_config, heads, timm
 from sparkdl.pretrained._chat_config import read_chat_files
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
-from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
+from sparkdl.pretrained._tokenizer_config import (
+    TOKENIZER_CONFIG,
+    add_prefix_space,
+    build_definition,
+    build_legacy_definition,
+)
 from sparkdl.pretrained.adapters import describe_adapted_model, merge_adapter
 from sparkdl.pretrained.architectures import Architecture
 from sparkdl.pretrained.chat import load_tokenizer
@@ -284,7 +289,7 @@ def _read_tokenizer(
     options |= {"add_prefix_space": True} if adds_space else {}
     definition = build_definition(source, options, configs[CONFIG], lowercase)
     return Tokenizer(
-        definition,
+        add_prefix_space(definition) if adds_space else definition,
         max_length,
         truncation_side=options["truncation_side"],
         split_special_tokens=bool(options.get("split_special_tokens")),

@@ -87,7 +87,7 @@ class Tokenizer(SharedDefinition):
         truncation_side: The end from which a long text loses tokens, "right" or "left".
         split_special_tokens: Whether a special token inside a text, such as "[SEP]", is treated as ordinary text.
         version: The rules by which the model's files were read. Version 1, up to sparkdl 0.2.0, ignored some options.
-            Version 3 is that of a new RoBERTa tagger, which also reads a space before the first word.
+            Version 3 is that of a new byte-level tagger, which also reads a space before the first word.
     """
 
     definition: str = field(repr=False)

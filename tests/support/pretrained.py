@@ -98,10 +98,9 @@ def write_classifier(kind: str, head: str, labels: list[str], folder: Path) -> N
     model.save_pretrained(folder)
 
 
-def write_language_model(family: str, folder: Path, **options: Any) -> None:
-    """Save a random Llama or Qwen model in bfloat16, with a tokenizer of letters and a chat template."""
+def build_chat_tokenizer() -> Any:
+    """Return a tokenizer of letters with a chat template."""
     import tokenizers
-    import torch
     import transformers
 
     specials = ["<|user|>", "<|assistant|>", "<|system|>", "<|end|>"]
@@ -114,8 +113,17 @@ def write_language_model(family: str, folder: Path, **options: Any) -> None:
         "<|system|>be kind{% for m in messages %}<|{{ m.role }}|>{{ m.content }}{{ eos_token }}{% endfor %}"
         "{% if add_generation_prompt %}<|assistant|>{% endif %}"
     )
+    return tokenizer
+
+
+def write_language_model(family: str, folder: Path, **options: Any) -> None:
+    """Save a random language model in bfloat16, with the tokenizer of `build_chat_tokenizer`."""
+    import torch
+    import transformers
+
+    tokenizer = build_chat_tokenizer()
     sizes = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 4, "num_key_value_heads": 2}
-    sizes |= {"vocab_size": len(vocabulary), "num_hidden_layers": 2, "max_position_embeddings": 96}
+    sizes |= {"vocab_size": len(tokenizer), "num_hidden_layers": 2, "max_position_embeddings": 96}
     config = transformers.AutoConfig.for_model(family, **sizes, bos_token_id=None, eos_token_id=3, **options)
     torch.manual_seed(0)
     model = transformers.AutoModelForCausalLM.from_config(config)

@@ -78,8 +78,15 @@ def build_named_model(info: DataInfo, in_shape: Shape, outputs: int) -> nn.Layer
         return nn.Sequential([nn.WordEncoder(body, encoder.in_shape[0]), nn.Dense(outputs)])
     if len(info.spec.features) == 1:
         return replace_input_layer_with_column_encoders(build_shallow_network(info.shape, outputs), info)
+    from sparkdl.pretrained.registry import get_family
+
     assert isinstance(kind, Text)
     assert isinstance(body, nn.TextEncoder)
+    if get_family(encoder.configs["config.json"]).classifier is None:
+        raise ConfigError(
+            f"The embedding model {encoder.name!r} reads one text per row; got {list(info.spec.features)}. Name one "
+            'column, use the task "text_pairs", or choose a model such as BERT.'
+        )
     separators, has_types = kind.get_tokenizer().describe_pairs()
     body = replace(body, segments=has_types and body.token_types > 1)
     return nn.Sequential([nn.PairEncoder(body, encoder.in_shape[0], separators), nn.Dense(outputs)])

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
 KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for kind in (Text, Image, Chat)}
+TUNED_LENGTH = 1024  # the default max_length at which an encoder with rotary positions is fine-tuned
 MODEL_INPUTS = {
     "text": "one column of texts or words, or two for pairs of texts",
     "image": "one column of images",
@@ -114,7 +115,7 @@ def load_encoders(spec: DataSpec, *, is_finished: bool = False) -> DataSpec:
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
             encoder = _load_column_encoder(name, kind, kind.revision)
-            loaded[kind] = kind.with_encoder(encoder if is_finished else _adapt_processor(encoder, spec))
+            loaded[kind] = kind.with_encoder(encoder if is_finished else _adapt_processor(encoder, kind, spec))
             loaded[kind].get_encoder().warn_of_dropped_head()
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
@@ -185,7 +186,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
                 f"Column {name!r} was trained with revision {feature.revision} of {feature.kind.encoder}, but the "
                 f"encoder now has revision {encoder.revision}. Restore its files, or train from scratch."
             )
-        encoders[name] = feature._restore_image_processor(encoder) if tensors is None else encoder
+        encoders[name] = feature._restore_processor(encoder) if tensors is None else encoder
     return _attach_pretrained_encoders(info, encoders)
 
 
@@ -243,10 +244,21 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
     return encoder
 
 
-def _adapt_processor(encoder: Encoder, spec: DataSpec) -> Encoder:
-    """Give an image encoder the spec's range of pixels, and replace its central crop if the label forbids that."""
+def _adapt_processor(encoder: Encoder, kind: PretrainedKind, spec: DataSpec) -> Encoder:
+    """Prepare an encoder's preprocessing for training.
+
+    An image encoder gets the spec's range of pixels, and loses its central crop if the label forbids that. A text
+    encoder with rotary positions gets a default length at which the activations of one text fit in a worker.
+    """
     from sparkdl.pretrained import ImageProcessor
 
+    if (
+        isinstance(kind, Text)
+        and kind.is_fine_tuned
+        and not kind.max_length
+        and getattr(encoder.net, "is_rotary", False)
+    ):
+        return encoder.with_max_length(min(encoder.in_shape[0], TUNED_LENGTH))
     if not isinstance(processor := encoder.processor, ImageProcessor):
         return encoder
     shorter_side = None if forbids_cropping(spec) else processor.shorter_side

@@ -132,8 +132,8 @@ class TransformerOptions(Layer):
             self._require(is_valid, f"{name} must have a value of at least 0 for each block", f"{name} depth")
         can_rotate = not size % 2 and 2 * len(self.rotary_factors) <= size
         rule = "a rotated head must have an even size, and at least two features per rotary factor"
-        self._require(can_rotate or not self._is_rotary, rule, "width heads head_size rotary_factors")
-        kinds = [self.relative_bias, self.distance_buckets, self.causal or self.windows or self._is_rotary]
+        self._require(can_rotate or not self.is_rotary, rule, "width heads head_size rotary_factors")
+        kinds = [self.relative_bias, self.distance_buckets, self.causal or self.windows or self.is_rotary]
         rule = "relative_bias and distance_buckets must not be combined with each other, masks or rotation"
         self._require(sum(map(bool, kinds)) <= 1, rule, "relative_bias distance_buckets causal windows rotary_base")
         self._require(self.pre_norm or not self.embedding_norm, "embedding_norm needs pre_norm", "pre_norm")
@@ -153,7 +153,11 @@ class TransformerOptions(Layer):
         return self.head_size or self.width // self.heads
 
     @property
-    def _is_rotary(self) -> bool:
+    def is_rotary(self) -> bool:
+        """Whether any block has rotary position embeddings.
+
+        :meta private:
+        """
         return bool(self.rotary_base or self.rotary_bases)
 
     @property

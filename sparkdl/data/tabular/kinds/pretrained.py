@@ -145,7 +145,8 @@ class Text(PretrainedKind):
         encoder: Hugging Face model name or local folder. Without it, n-grams are used and nothing is downloaded.
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
-        max_length: Number of tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams.
+        max_length: Number of tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams. An encoder with
+            rotary positions, such as ModernBERT, is fine-tuned on at most 1,024 by default.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
@@ -388,10 +389,12 @@ class PretrainedFeatureEncoder(Feature):
         omitted = ["column", *(f.name for f in fields(self) if f.kw_only and getattr(self, f.name) == f.default)]
         return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in omitted}
 
-    def _restore_image_processor(self, encoder: Encoder) -> Encoder:
-        """Give a reloaded encoder the image preprocessing that the model was trained with."""
+    def _restore_processor(self, encoder: Encoder) -> Encoder:
+        """Give a reloaded encoder the image preprocessing, or the text length, that the model was trained with."""
         from sparkdl.pretrained import ImageProcessor
 
+        if isinstance(self.kind, Text) and self.kind.is_fine_tuned:
+            return encoder.with_max_length(self.shape[0])
         if not isinstance(encoder.processor, ImageProcessor):
             return encoder
         stored = self.image_processor
