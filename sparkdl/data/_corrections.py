@@ -1,4 +1,4 @@
-"""What one pass over the data can find out too late, so that the rows must be read again.
+"""Corrections that only a full pass over the data can reveal, and that require reading the rows again.
 
 The statistics can reveal that a label such as "NA" means a missing value, or that a rare class has only validation
 rows.

@@ -53,7 +53,7 @@ class DataInfo:
         csv: Reader options that the user set for the CSV or JSON training files.
         detected: Separator and value formats detected in those files, or else the number format of text labels.
         vectors: Spark ML attribute metadata of the training columns.
-        profile: What a sample of the inputs shows, while a fit is planned. It is not saved.
+        profile: Statistics of a sample of the inputs, for planning a fit. They are not saved.
         lengths: The token counts of the training rows, if a transformer in the network reads them.
     """
 

@@ -1,4 +1,4 @@
-"""What scoring one row costs, which decides how many tasks share the rows of a DataFrame."""
+"""Estimates of the cost of scoring one row, which decide how many tasks score a DataFrame."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ class RowCost:
     """The cost of scoring one row.
 
     Attributes:
-        operations: Of the networks, on a row whose texts are short.
+        operations: The operation count of all networks for one row, with texts of `SHORT_TEXT_TOKENS` tokens.
         is_pretrained: Whether the row passes through a pretrained model.
         decodes_image: Whether the row has an image file.
-        text_chars: The most characters that a pretrained model reads, by text column.
+        text_chars: The maximum number of characters that a pretrained model reads, by text column.
         fixed_chars: The cost that does not depend on the texts, such as that of an answer, in characters.
-        is_sampled: Whether answers are drawn at random, so that equal rows need their number in the column `COPY`.
+        is_sampled: Whether generation samples its answers, so that duplicate rows must be numbered in `COPY`.
     """
 
     operations: float
@@ -54,7 +54,7 @@ class RowCost:
         return self.operations * (chars / short_chars if self.text_chars else rows)
 
     def rename(self, sources: Mapping[str, str]) -> RowCost:
-        """Return the cost with other names for the text columns. `sources` maps each old name to the new one."""
+        """Return a copy with renamed text columns. `sources` maps each old name to the new one."""
         return replace(self, text_chars={sources[name]: chars for name, chars in self.text_chars.items()})
 
 
@@ -80,7 +80,7 @@ def estimate_row_cost(spec: DataSpec, encoders: Mapping[str, Encoder], network_o
 
 
 def _weigh_texts(operations: float, encoders: Mapping[str, Encoder], answer_tokens: int = 0) -> RowCost:
-    """Return the cost of a row for which the `encoders` take `operations` if its texts have their maximum length."""
+    """Build the `RowCost` of pretrained encoders, scaling their `operations` from maximum-length to short texts."""
     if not encoders or any(encoder.modality == "image" for encoder in encoders.values()):
         return RowCost(operations, is_pretrained=True, decodes_image=True)
     tokens = {name: encoder.in_shape[0] for name, encoder in encoders.items()}

@@ -363,7 +363,7 @@ class DataSpec:
 
     @property
     def replaces_task(self) -> bool:
-        """Whether `task` is the user's own, although a built-in task has the same name."""
+        """Whether `task` is a custom task that has the name of a built-in task."""
         if not isinstance(self.task, str | None):
             return self.task_name in REPLACEABLE_TASKS and not type(self.task).__module__.startswith("sparkdl.")
         return self.task_name is not None and self.task_name in (self._replaced_task, *REPLACED_TASKS)
@@ -423,7 +423,7 @@ class DataSpec:
 
     @property
     def label_position(self) -> str:
-        """What has a class if a row has many: "pixel" or "step". Empty for other labels."""
+        """The unit of a label with many classes per row: "pixel" or "step". Empty for other labels."""
         return "pixel" if self.has_masks else "step" if self.has_steps else ""
 
     @property
@@ -638,12 +638,12 @@ def forbids_cropping(spec: DataSpec) -> bool:
 
 
 def add_guesses(spec: DataSpec, **options: Any) -> DataSpec:
-    """Return a copy with image options that the user has not set, which `list_guesses` then names."""
+    """Return a copy of `spec` with automatically chosen image `options`, and record their names as guessed."""
     return replace(spec, **options, _guessed=(*spec._guessed, *options))
 
 
 def list_guesses(spec: DataSpec) -> tuple[str, ...]:
-    """Name the options that `add_guesses` has set."""
+    """Return the names of the options that `add_guesses` has set in `spec`."""
     return spec._guessed
 
 
@@ -695,7 +695,7 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
 
 
 def _find_replaced_task(data: Mapping[str, Any]) -> str | None:
-    """Return the stored task's name if the task was the user's own, although a built-in task has that name."""
+    """Return the task name in stored model data if it is a custom task with a built-in task's name, or else None."""
     name: str | None = data["spec"].get("task")
     # Segmentation came with the reading options in 0.6.0, and the other tasks with "preserves_images" in 0.7.0.
     was_built_in = "reading" in data and (name == SEGMENTATION or "preserves_images" in data["reading"])

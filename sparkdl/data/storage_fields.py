@@ -1,4 +1,4 @@
-"""How the columns of the features or of the label become one stored array."""
+"""`StorageField`, which describes how feature or label columns become one stored array."""
 
 from __future__ import annotations
 

@@ -134,7 +134,7 @@ def is_missing_tag_list(label: str, missing: Collection[str]) -> bool:
 
 
 def collect_tags(labels: Collection[str], missing: Collection[str], *, spaced: bool = False) -> set[str]:
-    """Return the tags in a column with these distinct labels. With `spaced`, the last choice is a space."""
+    """Return all tags in the distinct string `labels`. With `spaced`, a space is the fallback separator."""
     separator = choose_separator(labels) or (" " if spaced else "")
     return {
         tag for label in labels if not is_missing_tag_list(label, missing) for tag in split_tags(label, separator) or ()
@@ -158,7 +158,7 @@ def look_like_tag_lists(labels: Collection[str]) -> bool:
 
 
 def measure_multi_hot(labels: Iterable[Any]) -> int:
-    """Return the one length of lists that hold only zeros and ones, which may be written as text, or else 0."""
+    """Return the common length of the labels if all are 0/1 lists or literals of such lists, and otherwise 0."""
     lists: list[Any] = [split_tags(x, ", ") if isinstance(x, str) and x.startswith("[") else x for x in labels]
     if not all(isinstance(items, list) and {*map(str, items)} <= ZEROS_AND_ONES for items in lists):
         return 0
@@ -167,7 +167,7 @@ def measure_multi_hot(labels: Iterable[Any]) -> int:
 
 
 def repeat_items(lists: Collection[Sequence[object]]) -> bool:
-    """Return whether many lists repeat an item, as multi-hot vectors and the genotypes 0|0 and 1|1 do, but no tags."""
+    """Return whether at least a quarter of the lists repeat an item. Multi-hot vectors do so, but tag sets do not."""
     return 4 * sum(len(set(items)) < len(items) for items in lists) >= len(lists)
 
 
@@ -181,10 +181,10 @@ class Evidence(IntEnum):
 
 
 def weigh_spaces(labels: Collection[str]) -> Evidence:
-    """Tell tags between spaces, as in "clear primary road", from names such as "golden retriever", by distinct labels.
+    """Rate the evidence that distinct labels are space-separated tags ("clear road"), not names ("golden retriever").
 
-    Tags are few words in many combinations, and a list without its first or its last tag is often another label. Names
-    do not shorten at both ends: "very good" is beside "good", but not beside "very".
+    Tags are few words in many combinations, and dropping a label's first or last tag often gives another label. Names
+    do not shorten at both ends: with "very good", the label "good" may occur, but "very" does not.
     """
     lists = {tuple(words) for label in labels if (words := split_tags(label, " "))}
     longer = [words for words in lists if len(words) > 1]

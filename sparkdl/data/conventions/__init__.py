@@ -1,1 +1,1 @@
-"""Converters from the forms in which people keep text data to chats, and to words with tags."""
+"""Converters from common text dataset formats to chat messages and to tagged words."""

@@ -1,4 +1,4 @@
-"""Chats in the forms of OpenAI, ShareGPT and Alpaca, as lists of messages with "role" and "content"."""
+"""Conversion of the OpenAI, ShareGPT and Alpaca chat formats to lists of messages with "role" and "content"."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ ANSWER_NAMES = ("output", "response", "answer", "completion", "solution", "targe
 
 
 def is_message(value: object) -> bool:
-    """Return whether a value is a dict with a speaker and a content."""
+    """Return whether a value is a chat message: a dict with one of `ROLE_KEYS` and one of `CONTENT_KEYS`."""
     return isinstance(value, Mapping) and all(value.keys() & set(keys) for keys in (ROLE_KEYS, CONTENT_KEYS))
 
 
 def parse_chat(text: str) -> list[Message] | None:
-    """Return the messages that a text spells as JSON or Python, or None for any other text."""
+    """Parse a JSON or Python literal of a list of chat messages. Return None for any other text."""
     value = parse_written(text) if re.match(r"\s*\[\s*\{", text) else None
     if not isinstance(value, list) or not all(map(is_message, value)):
         return None
@@ -39,10 +39,15 @@ def parse_chat(text: str) -> list[Message] | None:
 
 
 def read_prompt(value: Any) -> list[Message]:
-    """Return the messages of a text, of a chat, or of a dict with the values of several columns.
+    """Convert one row's prompt to chat messages.
 
-    The first column holds the prompt or the chat. The others are a system prompt, a history of (question, answer)
-    pairs, or texts and lists of texts, each of which follows the first question after a blank line.
+    Args:
+        value: A text, a list of messages, or a dict of the row's feature columns. The dict's first column holds the
+            text or the messages. A further column is a system prompt, a history of (question, answer) pairs, or
+            context, which is appended to the first user message after a blank line.
+
+    Returns:
+        The messages, each with "role" and "content".
 
     Raises:
         DataError: If the prompt is missing, or a message is invalid.
@@ -65,7 +70,7 @@ def read_prompt(value: Any) -> list[Message]:
 
 
 def join_chat(value: Any, answers: list[Any]) -> list[Message]:
-    """Return the messages of a prompt and its answers. Answers that begin by repeating the prompt replace it."""
+    """Concatenate the messages of a prompt and its answers. If the answers repeat the prompt, keep only one copy."""
     prompt = read_prompt(value)
     replies = [message for each in answers for message in _read_messages(_parse_answer(each, prompt), "assistant")]
     asked, repeated = ([each for each in chat if each["role"] != "system"] for chat in (prompt, replies))
@@ -75,7 +80,7 @@ def join_chat(value: Any, answers: list[Any]) -> list[Message]:
 
 
 def _parse_answer(answer: Any, prompt: list[Message]) -> Any:
-    """Return the messages that an answer spells if they continue or repeat the prompt. Another dialogue is a text."""
+    """Parse a string answer as chat messages if they continue or repeat the prompt. Keep other answers unchanged."""
     chat = (parse_chat(answer) if isinstance(answer, str) else None) or []
     asked = [_read_message(each) for each in chat if _read_role(each) == "user"]
     return chat if chat and (not asked or _identify(asked[0]) in map(_identify, prompt)) else answer
@@ -93,7 +98,7 @@ def _read_history(value: Any) -> list[Message]:
 
 
 def _read_messages(value: Any, role: str) -> list[Message]:
-    """Return a list of messages in the standard form, or a text as one message of `role`."""
+    """Normalize a list of messages to the keys "role" and "content", or wrap a text in one message of `role`."""
     if isinstance(value, str):
         return [{"role": role, "content": value}]
     if not isinstance(value, list) or not value:
@@ -123,7 +128,7 @@ def _read_text(part: Mapping[str, Any]) -> Any:
 
 
 def _join_parts(content: Any) -> Any:
-    """Return the text of a list of parts, and other content as it is. Spark reads parts beside strings as JSON."""
+    """Concatenate a message's list of text parts, which Spark may have read as JSON. Keep other content unchanged."""
     if isinstance(content, str) and re.match(r'\[\{"(type":"text","text|text":".*","type":"text)"', content):
         content = parse_written(content) or content
     if not isinstance(content, list):

@@ -1,4 +1,4 @@
-"""Words with one tag each, from lists, from their written forms, and from texts with the offsets of entities."""
+"""Conversion of tagging data to words with one tag each, from lists, list literals, or texts with entity offsets."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TYPE_KEYS = ("label", "labels", "type", "entity", "entity_group", "tag")
 
 
 class Span(NamedTuple):
-    """An entity in the characters from `start` up to but not including `end`, and its own text if that is given."""
+    """An entity at the character offsets [start, end) of a text. `text` is the entity's string, if the data has it."""
 
     start: int
     end: int
@@ -32,13 +32,13 @@ class Span(NamedTuple):
 
 
 def are_entity_tags(values: Collection[object]) -> bool:
-    """Return whether values follow a scheme such as IOB, with B-PER, I-PER and O."""
+    """Return whether most values are entity tags of a scheme such as IOB: B-PER, I-PER and O."""
     tags = [value for value in values if isinstance(value, str) and ENTITY_TAG.fullmatch(value)]
     return len(tags) > MOST_TAGS * len(values) and any(tag[0] in "BI" for tag in tags)
 
 
 def are_word_tags(values: Collection[object]) -> bool:
-    """Return whether values are the tags of entities, with or without prefixes, or parts of speech."""
+    """Return whether the values look like entity tags, with or without IOB prefixes, or like part-of-speech tags."""
     counts = Counter(map(str, values))
     # Blood types and the French O and N have no longer names.
     is_mostly_outside = 2 * counts[OUTSIDE] > len(values) and any(re.fullmatch(r"[A-Z_]{3,}", tag) for tag in counts)
@@ -47,7 +47,7 @@ def are_word_tags(values: Collection[object]) -> bool:
 
 
 def read_words(value: Any) -> str | list[Any]:
-    """Return a cell as a list of words if it holds or spells one, as raw text otherwise, and as "" if it is null."""
+    """Return the word list in a cell that holds a list or a list literal. Keep other text, and return "" for null."""
     if not isinstance(value, str):
         return value if isinstance(value, list) else ""
     words = parse_written(value)
@@ -55,7 +55,7 @@ def read_words(value: Any) -> str | list[Any]:
 
 
 def read_tags(label: Any) -> Any:
-    """Return the list that a text spells, in brackets or between spaces. Return other labels as they are."""
+    """Parse a string label as a list or dict literal, or as space-separated tags. Keep other labels unchanged."""
     if not isinstance(label, str):
         return label
     if (tags := parse_written(label)) is not None:
@@ -64,7 +64,10 @@ def read_tags(label: Any) -> Any:
 
 
 def read_spans(label: Any) -> list[Span] | None:
-    """Return the entities of a list of [start, end, type] or of dicts, which may be under the key "entities"."""
+    """Parse a label as entity spans, or return None if it has another form.
+
+    The label is a list of [start, end, type] triples or of dicts, or a dict with such a list under "entities".
+    """
     entities: Any = label.get("entities") if isinstance(label, Mapping) else label
     with suppress(TypeError, ValueError, LookupError):
         return list(map(_read_span, entities))
@@ -83,7 +86,7 @@ def _read_span(entity: Any) -> Span:
 
 
 def read_tagged_words(value: Any, label: Any) -> tuple[list[Any], list[Any]]:
-    """Convert one row to its words and their tags. A string with a tag per word is split at white space.
+    """Convert one row to its words and their tags. A text that has a list of tags is split at white space.
 
     Raises:
         DataError: If the label holds neither tags nor entities, or an entity does not fit the text.
@@ -101,7 +104,7 @@ def read_tagged_words(value: Any, label: Any) -> tuple[list[Any], list[Any]]:
 
 
 def _tag_text(text: str, spans: Sequence[Span]) -> tuple[list[str], list[str]]:
-    """Split a text into words with IOB tags. Of entities that share a word, the longest one is kept."""
+    """Split a text into words, and convert its spans to IOB tags. Of spans that share a word, the longest wins."""
     from sparkdl.pretrained.tokenizer import find_words
 
     offsets = find_words(text)

@@ -1,4 +1,4 @@
-"""Tables with one word per row, in which a column numbers the sentences."""
+"""Tagging data with one word per row and a column of sentence IDs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MIN_SENTENCE_WORDS = 1.5  # on average
 
 
 def are_words(values: Collection[object]) -> bool:
-    """Return whether most values are strings of one word, and not numbers."""
+    """Return whether nearly all values are single-word strings, and fewer than half of these are numbers."""
     words = [value for value in values if isinstance(value, str) and len(value.split()) == 1]
     return len(words) > MOST_WORDS * len(values) and 2 * sum(bool(NUMBER.fullmatch(word)) for word in words) < len(
         words
@@ -26,12 +26,12 @@ def are_words(values: Collection[object]) -> bool:
 
 
 def list_sentence_names(names: Iterable[object]) -> list[str]:
-    """List the column names that may number sentences, such as "sentence_id" and "Sentence #"."""
+    """List the column names that suggest sentence IDs, such as "sentence_id" and "Sentence #"."""
     return [name for name in names if isinstance(name, str) and SENTENCE_NAME.fullmatch(name)]
 
 
 def find_sentence_column(sample: pa.Table, words: str) -> str | None:
-    """Return the column that numbers the sentences, if the column `words` has one word per row."""
+    """Return the name of the sentence ID column, or None if there is none or `words` is not one word per row."""
     names = [name for name in list_sentence_names(sample.column_names) if name != words]
     names = [name for name in names if all(len(str(each).split()) <= 2 for each in sample[name].to_pylist())]
     if not names or words not in sample.column_names or not are_words(sample[words].to_pylist()):
@@ -40,7 +40,7 @@ def find_sentence_column(sample: pa.Table, words: str) -> str | None:
 
 
 def group_words(batches: Iterable[pa.RecordBatch], sentence: str, listed: Sequence[str]) -> Iterator[pa.RecordBatch]:
-    """Join consecutive rows of one sentence. The `listed` columns become lists, and others keep their first value.
+    """Merge each sentence's consecutive rows. The `listed` columns become lists, and others keep their first value.
 
     A row without a value in the column `sentence` continues the previous sentence.
     """

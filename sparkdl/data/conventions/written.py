@@ -1,4 +1,4 @@
-"""Lists that JSON, Python or NumPy has written as text, as in the cells of a CSV file."""
+"""Parsing of list literals in JSON, Python or NumPy syntax, as found in the cells of a CSV file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _INTEGERS = re.compile(r"\[[\s,]*(?:-?\d{1,18}\b[\s,]*)*\]")
 
 
 def parse_written(text: str) -> Any:
-    """Return the list or the dict that a text spells, or None for any other text."""
+    """Parse a list or dict literal in JSON, Python or NumPy syntax. Return None for any other text."""
     text = text.strip()
     if not text.startswith(("[", "{")):
         return None
@@ -30,7 +30,7 @@ def parse_written(text: str) -> Any:
 
 
 def list_quoted(text: str) -> list[str]:
-    """Return the strings of a text that matches QUOTED_LIST."""
+    """Return the unquoted items of a list literal that matches `QUOTED_LIST`."""
     return [_unquote(token) for token in re.findall(_QUOTED, text)]
 
 

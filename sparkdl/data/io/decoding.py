@@ -37,9 +37,9 @@ class TextFileLayout:
         is_document: Whether the file is a single JSON value instead of JSON Lines.
         splittable: Whether a task may start reading at any line.
         may_be_unquoted: Whether the file may be tab-separated text, in which quotes are ordinary characters.
-        is_unquoted: Whether its quotes have turned out to be ordinary characters.
+        is_unquoted: Whether parsing has shown that the file's quotes are ordinary characters.
         word_sep: The field separator of a file with one word per line and blank lines between its sentences.
-        sentence_column: The column that numbers the sentences of a table with one word per row.
+        sentence_column: The sentence ID column of a table with one word per row.
     """
 
     encoding: str | None = None

@@ -260,7 +260,7 @@ def open_file_dataset(
 
 
 def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None, info: DataInfo | None) -> FileDataset:
-    """Replace the names of images and masks by their paths."""
+    """Return a dataset in which the file names in the image and mask columns are replaced by full paths."""
     declared = image_files.list_file_columns(spec, info)
     fields = [field for field in dataset.schema if field.name in declared]
     names = [field.name for field in fields if is_text(field.type) or pa.types.is_integer(field.type)]
@@ -320,7 +320,7 @@ def lists_image_folder(files: Sequence[DataFile]) -> bool:
 
 
 def list_local_folder(path: str, columns: Collection[str] = ()) -> Listing | None:
-    """List a folder without Spark. Return None if it holds tables, or has a problem that reading it will report."""
+    """List a folder of images or documents without Spark. Return None if it holds tables or cannot be listed."""
     try:
         return _make_listing(path, list_data_files(path, None), columns)
     except DataError:
@@ -328,7 +328,7 @@ def list_local_folder(path: str, columns: Collection[str] = ()) -> Listing | Non
 
 
 def _make_listing(path: str, files: Sequence[DataFile], columns: Collection[str]) -> Listing | None:
-    """Return the listing of the files at a path, unless they are tables. One image counts as a folder."""
+    """Build the `Listing` of `files`, or return None for table files. A single file is listed under its parent."""
     if (found := _detect_contents(files, columns)) is None:
         return None
     root = path.rstrip("/") if is_remote(path) else os.path.abspath(to_local_path(path))
@@ -339,7 +339,7 @@ def _make_listing(path: str, files: Sequence[DataFile], columns: Collection[str]
 
 
 def sample_table(path: str) -> dict[str, list[str]]:
-    """Return the first values of each column of a table file as strings, or nothing if it cannot be read."""
+    """Return the first values of each column of a table file as strings, or {} if the file cannot be read."""
     try:
         first = next(open_file_dataset(path).batches())[:SAMPLE_NAMES]
     except (DataError, ConfigError, StopIteration):
@@ -399,7 +399,7 @@ def _open_table_dataset(source: TableSource, columns: Collection[str] | None) ->
 def _open_examples(
     examples: Examples, kind: str, options: Mapping[str, Any], columns: Collection[str] | None
 ) -> FileDataset:
-    """Open the rows of a folder. Images stay paths until they are decoded."""
+    """Open a folder's images or documents as a dataset with one row per file. The image column holds paths."""
 
     def read_batches(_: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         batches = table.to_batches(IMAGE_BATCH_ROWS)
@@ -423,7 +423,7 @@ def _open_examples(
 
 
 def _read_documents(root: str, batches: Sequence[pa.RecordBatch], encoding: str | None) -> Iterator[pa.RecordBatch]:
-    """Replace the paths in the first column by the text of the files."""
+    """Replace each path in the batches' first column by the text of its file."""
     storage = open_filesystem(root)
     assumed = []
     for batch in batches:

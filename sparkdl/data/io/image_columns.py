@@ -51,7 +51,11 @@ class DecodedColumn(NamedTuple):
 def read_images(
     field: StorageField, values: pa.Array, problems: InvalidRowCollector, *, finds_unscaled: bool = True
 ) -> DecodedColumn:
-    """Decode files, paths or structs, and add the invalid rows to `problems`. `finds_unscaled` decodes twice."""
+    """Decode a column of image files, paths or Spark image structs, and add the invalid rows to `problems`.
+
+    With `finds_unscaled`, files of more than 8 bits are reported if the field has no pixel range. That check decodes
+    such files a second time.
+    """
     view = field.view
 
     def read(row: int) -> tuple[Array, bytes, Size, int]:

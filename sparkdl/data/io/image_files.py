@@ -1,4 +1,4 @@
-"""The columns whose strings are the paths of images or masks."""
+"""Detection of the columns that name image or mask files, and resolution of those names to paths."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def list_file_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]
 def locate_column(
     table_path: str, column: str, sample: Sequence[object], spec: DataSpec | None, info: DataInfo | None
 ) -> NamedFiles | None:
-    """Find the files of one of `list_file_columns`. Return None if its values stay as they are.
+    """Locate the image or mask files that a column names, from a sample. Return None if there is nothing to resolve.
 
     Raises:
         DataError: If the names fit the files of several folders equally well.
@@ -57,7 +57,7 @@ def find_table_folder(table_path: str) -> str | None:
 
 
 def resolve_paths(files: Mapping[str, NamedFiles], batch: pa.RecordBatch) -> pa.RecordBatch:
-    """In the given columns, replace each name of a file by its path."""
+    """Replace the file names in a batch by full paths. `files` maps each column to resolve to its located files."""
     for name, found in files.items():
         position = batch.schema.get_field_index(name)
         field = batch.schema.field(position)

@@ -46,7 +46,7 @@ def _convert_cells(frame: Any) -> pa.Table:
 
 
 def _has_mixed_items(cells: Any) -> bool:
-    """Return whether a pandas column holds entities or chats that no Arrow type fits, so that JSON must hold them."""
+    """Return whether a pandas column holds entity spans or chats that fit no Arrow type, and so need JSON encoding."""
     first = next((cell for cell in cells if isinstance(cell, list | tuple | dict) and cell), ())
     if not first or (read_spans(first) is None and not (isinstance(first, list) and is_message(first[0]))):
         return False

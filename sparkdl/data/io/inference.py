@@ -129,7 +129,7 @@ class TypeInference:
         default_role: The use that is assumed for columns absent from `roles`.
         label: Name of the label column.
         missing: Missing-value markers in addition to the built-in ones.
-        normalizes_label: Whether the label's strings are trimmed and normalized, as the names of classes are.
+        normalizes_label: Whether string labels are trimmed and normalized, as suits class names.
     """
 
     options: ReaderOptions

@@ -30,7 +30,7 @@ OBJECT_OF_ROWS = re.compile(rb'\s*\{[^\r\n]*?":\s*\[\s*\{')
 
 
 def is_document(head: bytes, is_whole_file: bool) -> bool:
-    """Return whether the first lines of a file begin one JSON value, instead of a value per line."""
+    """Return whether a file that starts with `head` is a single JSON document instead of JSON Lines."""
     is_one_line = is_whole_file and count_lines(head.strip()) == 0
     return bool(ARRAY.match(head) or INDENTED_OBJECT.match(head) or (is_one_line and OBJECT_OF_ROWS.match(head)))
 
@@ -71,9 +71,10 @@ class JsonParser:
             self._state.line += count_lines(block)
 
     def _unwrap_rows(self, document: dict[str, Any], is_one_row: bool) -> list[dict[str, Any]]:
-        """Return the rows under one key of a file's only object, or else that object as one row.
+        """Return the list of rows under one key of a file's top-level object, or else the object itself as one row.
 
-        Without expected columns, an object that the other rules of JSON files read as one row needs a usual key.
+        The key is the one that the reader options name, or the one whose rows have more expected columns than the
+        object itself. If no expected column occurs and `is_one_row` is set, the key must be among `ROWS_KEYS`.
         """
         lists = {key: rows for key, rows in document.items() if isinstance(rows, list) and rows}
         lists = {key: rows for key, rows in lists.items() if all(isinstance(row, dict) for row in rows)}
@@ -142,7 +143,7 @@ class JsonParser:
 
 
 def _name_annotated_text(row: Any) -> Any:
-    """Convert spaCy's pair of a text and its annotations to an object. Return any other row as it is."""
+    """Convert a row in spaCy's format, [text, {"entities": ...}], to a dict. Return any other row unchanged."""
     is_pair = isinstance(row, list) and list(map(type, row)) == [str, dict] and "entities" in row[1]
     return {"text": row[0], **row[1]} if is_pair else row
 

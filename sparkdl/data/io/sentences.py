@@ -27,7 +27,7 @@ MAX_SENTENCE_WORDS = 500  # on average
 
 
 class TagRequest(NamedTuple):
-    """The names that a reader's caller expects for the words and the tags, and whether the caller is a tagger."""
+    """The expected names of the word and tag columns of a CoNLL-style file, and whether the task is tagging."""
 
     words: str | None = None
     tags: str | None = None
@@ -35,12 +35,12 @@ class TagRequest(NamedTuple):
 
 
 def request_tags(features: Sequence[str], tags: str | None) -> TagRequest | None:
-    """Return the request of a caller whose label may hold the `tags` of its one feature, if any."""
+    """Build a `TagRequest` for the first feature and the label column `tags`, or return None without that label."""
     return None if tags is None else TagRequest(next(iter(features), None), tags)
 
 
 def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, path: str) -> TextFileLayout | None:
-    """Return the layout of a file with blank lines between its sentences, or None if its first block is a table."""
+    """Return `layout` adapted to a CoNLL-style file, or None if the first block `head` is an ordinary table."""
     lines = [line.decode() for line in head.splitlines()[:HEAD_LINES]]
     if max(map(len, lines), default=0) > MAX_LINE_CHARS:
         return None
@@ -78,7 +78,7 @@ def _respell(name: str, request: TagRequest) -> str:
 
 
 def _name_columns(columns: Sequence[Sequence[str]], tagged: Sequence[int], request: TagRequest) -> tuple[str, ...]:
-    """Name the words and the tags in a file without a header, as the caller expects them."""
+    """Name the columns of a file without a header. The word and tag columns get the names in `request`."""
     is_numbered = len(columns) > 2 and all(map(str.isdigit, columns[0]))
     is_conllu = is_numbered and len(columns) == len(CONLLU_COLUMNS)
     names = (
@@ -97,7 +97,7 @@ def _name_columns(columns: Sequence[Sequence[str]], tagged: Sequence[int], reque
 
 
 def _split_line(line: str, sep: str) -> list[str]:
-    """Return the fields of a line, and none for a blank line. Between tabs, only a doubled quote is an escape."""
+    """Split a line into fields, or return [] if it is blank. With tabs, quoting applies only if a quote is doubled."""
     if not line.strip(f" \t{sep}"):
         return []
     if sep == " " or len(line) > MAX_LINE_CHARS:
@@ -110,7 +110,7 @@ def _split_line(line: str, sep: str) -> list[str]:
 def parse_sentences(
     blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState, skips_malformed: bool
 ) -> Iterator[pa.RecordBatch]:
-    """Parse a whole file into batches with one list of strings per column and sentence."""
+    """Parse a whole CoNLL-style file into batches with one row per sentence and a list of strings in each cell."""
     schema = pa.schema(dict.fromkeys(layout.names, pa.list_(pa.string())))
     width = len(layout.names)
     sentences: list[list[list[str]]] = [[]]

@@ -1,1 +1,1 @@
-"""What a label column holds: classes, numbers, sets of tags, a class per position, or answers."""
+"""Label kinds, which read, store and encode each type of label: classes, numbers, tag sets, masks, steps, answers."""

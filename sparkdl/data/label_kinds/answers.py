@@ -1,4 +1,4 @@
-"""Labels that are the answers of a language model."""
+"""The label kind of text generation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from sparkdl.data.tabular.kinds.base import Role
 
 
 class Answers(Numbers):
-    """Texts or messages, which the feature's kind `Chat` joins with their prompts. The stored labels count tokens."""
+    """Labels that are a language model's answers, as texts or chat messages.
+
+    The column kind `Chat` joins each answer with its prompt, so the stored label is only the answer's token count.
+    """
 
     task = GENERATION
     modality = "chat"

@@ -1,4 +1,4 @@
-"""The contract of a label kind, through which the rest of the package treats all labels alike."""
+"""The `LabelKind` interface, through which the rest of the package handles every type of label."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from sparkdl.data.tabular.kinds.base import Role
 
 
 class LabelProfile(NamedTuple):
-    """What a sample of the rows and the network show about the label.
+    """Evidence from a sample of the rows and from the network, by which a label kind and its task are detected.
 
     Attributes:
-        modality: What a pretrained network reads: "text", "image" or "chat". Empty for other networks.
-        holds_images: Whether each label is an image of its own, beside a feature that is an image.
-        tagged: The feature to whose words or steps the label gives one class each, if any.
+        modality: The input of a pretrained network: "text", "image" or "chat". Empty for other networks.
+        holds_images: Whether both the feature and the label are images, as in segmentation.
+        tagged: Name of the sequence feature, if the label has one class per word or step of that feature.
     """
 
     modality: str = ""
@@ -36,17 +36,17 @@ class LabelProfile(NamedTuple):
 
 @dataclass
 class LabelBatch:
-    """A batch of rows whose labels are being read.
+    """The argument of `LabelKind.read`: a batch of rows, with the settings and the collectors for its labels.
 
     Attributes:
         rows: The input rows.
-        spec: Names their columns.
-        storage: How the labels are stored. Reading fills in a shape that is not declared.
+        spec: The data spec, which names the label columns.
+        storage: The stored form of the labels. `read` fills in the shape if none was declared.
         problems: Collects the invalid rows.
         image_sizes: The size of each row's image before it was resized.
         missing_labels: The class names that mean a missing value.
-        standardize: Rewrites the numbers among strings as plain numbers.
-        stored: By shard column, what the shards store in place of the values that `read` returns.
+        standardize: Rewrites numeric strings in the plain number format.
+        stored: Arrays by shard column, which the shards store instead of the result of `read`.
     """
 
     rows: pa.RecordBatch
@@ -64,8 +64,8 @@ class LabelKind(ABC):
 
     Attributes:
         task: The built-in task of such labels, or None if the loss decides the task.
-        unit: What has one label, for messages.
-        modality: What the features must be: "image", "chat", or "" for anything.
+        unit: The noun for one labeled item in error messages: "row", "pixel" or "step".
+        modality: The required type of the features: "image", "chat", or "" for any.
     """
 
     task: ClassVar[str | None] = None
@@ -74,23 +74,23 @@ class LabelKind(ABC):
     shape_advice: ClassVar[str] = "Make the targets equal in length."
 
     def matches(self, profile: LabelProfile) -> bool:
-        """Return whether a label with this profile selects `task`."""
+        """Return whether `profile` indicates this label kind, and thus its `task`."""
         return False
 
     def choose_role(self, spec: DataSpec) -> Role | None:
-        """Limit the formats that the CSV and JSON readers try for the label."""
+        """Return the label's role in CSV and JSON type inference, such as "number", or None for the default."""
         return None
 
     def request_sentences(self, spec: DataSpec) -> TagRequest | None:
-        """Return the columns to fill if a file with one word per line is to be read by sentences."""
+        """Return the word and tag columns to read from a CoNLL-style file, or None to read files as tables."""
         return None
 
     def add_names(self, spec: DataSpec, known: LabelMap | None, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
-        """Add the names of numbered classes from the metadata that `read_schema` finds for a column."""
+        """Return `spec` with the names of the class IDs, from the Arrow metadata of `read_schema(column)`."""
         return spec
 
     def list_file_columns(self, spec: DataSpec) -> list[str]:
-        """List the columns whose strings are paths, if the labels are files."""
+        """List the feature and label columns that hold file paths if the labels are files, or else return []."""
         return []
 
     @abstractmethod
@@ -102,23 +102,23 @@ class LabelKind(ABC):
         """Convert the labels to their stored form (N,), and add invalid rows to `batch.problems`."""
 
     def list_classes(self, spec: DataSpec, stored: pa.Array) -> tuple[pa.Array, Array | None]:
-        """Return the classes (M,) in stored labels, and the row (M,) of each. None means one class per row."""
+        """Flatten stored labels to classes (M,) and their row indices (M,), which are None for one class per row."""
         return stored, None
 
     def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:
-        """Return the classes of labels with these counts. `known` are the declared or stored classes."""
+        """Build the label map from the count of each label, extending the declared or stored classes `known`."""
         return LabelMap.fit(counts) if known is None else known.extend(counts)
 
     def imply_classes(self, count_outputs: Callable[[], int]) -> list[int] | None:
-        """Return the classes that a network's outputs stand for without a look at the labels, if any."""
+        """Return the classes that the network's output count implies, or None if the labels must supply them."""
         return None
 
     def encode(self, spec: DataSpec, stored: Array, classes: LabelMap, shape: Shape) -> Array:
-        """Convert stored labels to class indices, with -1 for ignored positions. `shape` is that of the positions."""
+        """Convert stored labels to class indices, with -1 at ignored positions. `shape` is one row's positions."""
         return classes.encode(stored)
 
     def get_ignored_label(self, spec: DataSpec) -> int | None:
-        """Return the value that marks positions without a label, in rows that are kept."""
+        """Return the label value that marks a pixel or a step to ignore, or None if there is no such value."""
         return None
 
     def list_row_labels(self, spec: DataSpec) -> tuple[str, ...]:
@@ -126,7 +126,7 @@ class LabelKind(ABC):
         return spec.label_columns
 
     def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:
-        """Return the spec with the label settings that fine-tuning takes from the `trained` model."""
+        """Return `spec` with the label settings that fine-tuning inherits from `trained`, the initial model's spec."""
         is_same = spec.label == trained.label and not spec.label_unit
         return replace(spec, label_unit=trained.label_unit) if is_same else spec
 

@@ -1,4 +1,4 @@
-"""Labels with one class per row."""
+"""The label kind of classification, with one class per row."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from sparkdl.data.text_labels import find_rows_with
 
 
 class Classes(LabelKind):
-    """A number, a boolean or a string that names the row's class."""
+    """Labels with one class per row, given as a number, a boolean or a string."""
 
     def choose_storage(self, spec: DataSpec, schema: pa.Schema) -> StorageField:
         name = spec.label_name

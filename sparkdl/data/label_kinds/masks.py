@@ -1,4 +1,4 @@
-"""Labels with one class per pixel."""
+"""The label kind of segmentation, with one class per pixel."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from sparkdl.data.vision.values import holds_image_files
 
 
 class Masks(Positions):
-    """Image files, their paths, or nested lists of classes."""
+    """Segmentation masks, given as image files, file paths or nested lists of classes."""
 
     task = SEGMENTATION
     unit = "pixel"

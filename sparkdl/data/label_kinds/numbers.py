@@ -1,4 +1,4 @@
-"""Labels that are numbers: one column, several columns, lists, or the targets that a task computes."""
+"""The label kind of numeric targets: one column, several columns, lists, or targets that a task computes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from sparkdl.inputs import LABEL_PADDING
 
 
 class Numbers(LabelKind):
-    """Regression targets, or the zeros and ones of several labels."""
+    """Numeric labels: regression targets, or the 0/1 indicators of multi-label classification."""
 
     def choose_role(self, spec: DataSpec) -> Role | None:
         return "number" if spec.target == "values" else None
@@ -84,7 +84,7 @@ def get_label_type(spec: DataSpec, schema: pa.Schema) -> pa.DataType:
 
 
 def read_scalars(batch: LabelBatch, rows: pa.RecordBatch) -> pa.Array:
-    """Read one value per row from `rows`, which are those of the batch or their conversion."""
+    """Read one label per row from `rows`, which is `batch.rows` or a copy with its text labels parsed."""
     labels = read_scalar_column(batch.storage, rows, batch.problems)
     if batch.storage.kind == "float":
         _check_domain(batch, labels.to_numpy()[:, None])
@@ -92,7 +92,7 @@ def read_scalars(batch: LabelBatch, rows: pa.RecordBatch) -> pa.Array:
 
 
 def _check_domain(batch: LabelBatch, y: Array) -> None:
-    """Add the rows whose targets (N, T) the loss cannot take to the batch's problems."""
+    """Add the rows whose targets y (N, T) are outside the loss's domain to `batch.problems`."""
     loss = batch.spec._loss
     if loss is None:
         return

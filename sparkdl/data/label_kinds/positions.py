@@ -1,4 +1,4 @@
-"""What the labels with one class per pixel or step have in common."""
+"""The base class of the label kinds with one class per pixel or step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sparkdl.errors import DataError
 
 
 class Positions(LabelKind):
-    """Base class of the labels with many classes per row, in which `spec.unlabelled` marks positions to ignore."""
+    """Base class of labels with one class per pixel or step. The value `spec.unlabelled` marks positions to ignore."""
 
     def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:
         name = spec.label_name

@@ -1,4 +1,4 @@
-"""The label kinds, and the choice among them."""
+"""Selection of the label kind for a data spec, and of the task for a label profile."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KINDS_BY_TASK: dict[str | None, LabelKind] = {kind.task: kind for kind in (Answe
 
 
 def get_label_kind(spec: DataSpec) -> LabelKind:
-    """Return the kind of the spec's label."""
+    """Return the `LabelKind` that handles the label of a data spec."""
     if not spec.replaces_task and (kind := KINDS_BY_TASK.get(spec.task_name)):
         return kind
     if spec._target_maker is not None:
@@ -30,5 +30,5 @@ def get_label_kind(spec: DataSpec) -> LabelKind:
 
 
 def match_task(profile: LabelProfile) -> str | None:
-    """Return the task of the first kind that matches a profile, if any."""
+    """Return the task name of the first label kind that matches `profile`, or None if no kind matches."""
     return next((kind.task for kind in KINDS_BY_TASK.values() if kind.matches(profile)), None)

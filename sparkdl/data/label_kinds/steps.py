@@ -45,7 +45,7 @@ CONVERSION = "Split or cast the column. A pretrained model also reads lists as t
 
 
 class Steps(Positions):
-    """Lists with one class for each item of the feature's list, or the entities of a text."""
+    """Tagging labels: a list with one class per word or time step of the feature, or the entity spans of a text."""
 
     task = TAGGING
     unit = "step"
@@ -57,7 +57,11 @@ class Steps(Positions):
         return TagRequest(spec.features[0], spec.label_name or None, is_tagger=True)
 
     def add_names(self, spec: DataSpec, known: LabelMap | None, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
-        """Only entities need names, and a model of numbered tags keeps its numbers. Each file has its own order."""
+        """Return `spec` with `tag_names` from the label column's Hugging Face metadata, if those names are usable.
+
+        A new model takes only the names of entity tags, and a model trained on tag IDs keeps the IDs. The same names
+        in another order replace those of `spec`, because each file may number its tags differently.
+        """
         if known is not None and known.type is not str:
             return spec
         names = read_tag_names(read_schema(spec.label_name), spec.label_name)
@@ -74,7 +78,7 @@ class Steps(Positions):
         return StorageField(names, "steps", "str", (spec._label_length or 1,))
 
     def read(self, batch: LabelBatch) -> pa.Array:
-        """Convert each row's classes to text, with null for each ignored step."""
+        """Serialize each row's tags as a JSON list, with null at ignored steps, and record the invalid rows."""
         spec = batch.spec
         name = spec.label_name
         labels = get_decoded_column(batch.rows, name)
@@ -93,7 +97,7 @@ class Steps(Positions):
         return pa.array((json.dumps([names.get(tag, tag) for tag in row]) for row in tags), pa.string())
 
     def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:
-        """Named tags keep the order of their numbers."""
+        """Build the label map of the tags. A new map follows the order of `spec.tag_names` if they cover all tags."""
         classes = super().fit_classes(spec, counts, known)
         if known is None and classes.type is int and _reads_texts(spec):
             log.warning('the tags are numbers. To find entities, list their names in data.tag_names, as "O", "B-PER"')
@@ -109,7 +113,10 @@ class Steps(Positions):
         return pa.array(labels), rows
 
     def encode(self, spec: DataSpec, stored: Array, classes: LabelMap, shape: Shape) -> Array:
-        """Unknown classes get the index K. If the features are padded at their start, so are the labels."""
+        """Convert stored tag lists to class indices (N, T), with -1 at ignored steps and K for unknown tags.
+
+        K is the number of classes. With `spec.pad`, the labels are padded at the start, like the features.
+        """
         width = shape[0]
         labels, rows, steps, lengths = _flatten(stored)
         if spec.pad:
@@ -126,7 +133,7 @@ def _reads_texts(spec: DataSpec) -> bool:
 
 
 def _read_lists(batch: LabelBatch, labels: pa.Array) -> tuple[list[list[Any]], Sequence[int]]:
-    """Return each row's tags, and its number of steps if the batch has the feature."""
+    """Return the tag list of each row, and the feature's length in each row, or () if the feature has no lists."""
     feature = batch.spec.features[0]
     has_feature = feature in batch.rows.schema.names
     values = get_decoded_column(batch.rows, feature) if has_feature else pa.nulls(len(labels))

@@ -1,4 +1,4 @@
-"""Labels that are a set of tags per row."""
+"""The label kind of multi-label classification, with a set of tags per row."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from sparkdl.data.tags import encode_multi_hot_labels, list_separators, reuse_mu
 
 
 class TagSets(LabelKind):
-    """Lists of tags, or such lists as text. Each is stored as a multi-hot vector over `spec.tags`."""
+    """Multi-label targets, given as lists or strings of tags and stored as multi-hot vectors over `spec.tags`."""
 
     def choose_role(self, spec: DataSpec) -> Role | None:
         return "text"

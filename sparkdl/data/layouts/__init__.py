@@ -1,1 +1,1 @@
-"""The ways in which folders hold images, masks and documents, for the readers with and without Spark."""
+"""Detection of the folder layouts of image, mask and document datasets, for the readers with and without Spark."""

@@ -1,4 +1,4 @@
-"""Which images of a folder are segmentation masks. Names give the candidates, and pairs or pixels confirm them."""
+"""Detection of segmentation masks among a folder's images, by path and then by pairing or by pixel values."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ COVERAGE = 0.95  # of the pixels; the rest may be edges that compression or anti
 
 
 def find_masks(paths: Sequence[str], read: Callable[[str], bytes]) -> set[str]:
-    """Return the files that are named for masks, and either pair with photos or have far fewer pixel values.
+    """Return the segmentation masks among image paths.
 
-    Files are grouped by the words for masks in their paths, and a few of each group are read.
+    Paths are grouped by their mask keywords, such as "mask" or "gt". A group holds masks if its files pair with photos
+    by name, or if a sample of its files has far fewer distinct pixel values than the photos.
     """
     groups = defaultdict(list)
     for path in sorted(paths):
@@ -49,7 +50,7 @@ def find_masks(paths: Sequence[str], read: Callable[[str], bytes]) -> set[str]:
 
 
 def _count_levels(paths: Sequence[str], read: Callable[[str], bytes]) -> float:
-    """Return how many values cover nearly all pixels of a file, as the median of a sample. Infinite if none opens."""
+    """Return the median number of values that cover `COVERAGE` of a sampled file's pixels, or inf if none opens."""
     levels = []
     for path in paths[:: 1 + len(paths) // (SAMPLE_FILES + 1)]:
         with suppress(OSError, ValueError):  # reading the rows reports it

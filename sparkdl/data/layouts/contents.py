@@ -1,4 +1,4 @@
-"""Whether a folder holds tables or one file per example, and the decoding of documents."""
+"""Detection of a folder's file type (tables, images, documents and others), and decoding of documents."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ MAX_ACCENTED_SHARE = 0.2  # of the bytes of a text in Windows-1252
 def detect_contents(
     paths: Sequence[str], read_head: Callable[[str], bytes], columns: Collection[str] = ()
 ) -> str | None:
-    """Return the key of FILE_NAMES for the files in a folder, or None if they are tables.
+    """Detect the file type of a folder, as a key of `FILE_NAMES`, or return None for table files.
 
-    Only files that are named like text are opened, and only a few of them. The requested `columns` help with those.
+    File names decide, except for text files. For those, `read_head` reads a sample, which is compared with the
+    requested `columns` to tell documents from tables.
     """
     if all(path.endswith((".parquet", ".csv", ".json", ".jsonl", ".orc", ".avro", ".gz")) for path in paths):
         return "medical scans" if paths and paths[0].endswith(".nii.gz") else None
@@ -66,7 +67,7 @@ def detect_contents(
 
 
 def is_table_folder(location: Location) -> bool:
-    """Return whether a look at the top of a path rules out one file per example, which spares a full listing."""
+    """Return whether a path's top-level entries rule out one file per example, so that no full listing is needed."""
     files = location.files
     folder = location.path
     try:
@@ -84,13 +85,16 @@ def is_table_folder(location: Location) -> bool:
 
 
 def may_be_table(path: str) -> bool:
-    """Return whether the readers of tables see a relative path."""
+    """Return whether table readers would read the file at a relative path: it is neither hidden nor `NEVER_DATA`."""
     parts = path.split("/")
     return not any(map(is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
 
 
 def is_litter(path: str) -> bool:
-    """Return whether a relative path belongs to a system or a tool. Examples may start with _ or be Markdown."""
+    """Return whether a relative path is a system or tool file, such as .DS_Store or _SUCCESS.
+
+    Unlike `may_be_table`, this rule keeps names that start with _, and Markdown files in subfolders.
+    """
     *folders, name = path.split("/")
     if any(each in ("__MACOSX", "__pycache__", "_temporary") or is_hidden(each.lstrip("_")) for each in folders):
         return True
@@ -104,7 +108,7 @@ def get_stem(path: str) -> str:
 
 
 def decode_document(data: bytes, name: str, encoding: str | None) -> tuple[str, bool]:
-    """Return the text of a file, and whether Windows-1252 had to be assumed.
+    """Decode a document's bytes. Return the text, and whether decoding fell back to Windows-1252.
 
     Raises:
         DataError: If the text is not in the given encoding, or seems to be in another script.
@@ -123,7 +127,7 @@ def decode_document(data: bytes, name: str, encoding: str | None) -> tuple[str, 
 
 
 def _are_tables(heads: Sequence[bytes], columns: Collection[str]) -> bool:
-    """Return whether files are tables, by the `columns`, a shared header, or the form of at least half of them."""
+    """Return whether the text files starting with `heads` are tables, judging by `columns`, headers and separators."""
     texts = [head.decode(detect_utf16_or_utf32(head) or "utf-8-sig", "ignore") for head in heads]
     encoded = [text for text in texts if re.search(r'^\s*(\[\s*)?\{\s*"|^PAR1|[\x00-\x07]', text)]
     if 2 * len(encoded) >= len(heads) or not OWN_COLUMNS[TEXTS].issuperset(columns):

@@ -1,4 +1,4 @@
-"""The rows that the readers make of a folder: each file with its class or its mask."""
+"""Conversion of a folder listing to dataset rows: one per file, with its class or its mask."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ SPLIT_FLAGS = {"train": "--data", "valid": "--valid", "test": "--test"}
 
 
 class Examples(NamedTuple):
-    """The rows of a folder.
+    """The dataset rows of a folder of images or documents, one per file.
 
     Attributes:
-        root: The folder from which the paths start. It is a parent if the masks are outside the requested folder.
-        labels: The class or the mask's path for each file, or None.
-        feature: Name of the column of the files.
-        label: Name of the column of the labels, or None if there are none.
+        root: The base of the relative paths: the requested folder, or an ancestor if the masks are outside it.
+        labels: The class name or the mask path by file path. None for an unlabeled file.
+        feature: Name of the image or text column.
+        label: Name of the label column, or None without labels.
         labels_are_paths: Whether the labels are the paths of masks, and not the names of classes.
     """
 
@@ -48,13 +48,13 @@ class Examples(NamedTuple):
 def list_examples(
     listing: Listing, storage: Files | None, spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]
 ) -> Examples | str:
-    """Return the rows of a folder, or the path of the table that has them.
+    """Return a folder's dataset rows, or the path of the table file that lists its images and their labels.
 
-    If the spec or the `expected` columns ask for labels, files without one are left out. Otherwise all are rows,
-    except masks.
+    If the spec has a label or `expected` names any column, unlabeled files are skipped. Otherwise every file except
+    the masks becomes a row.
 
     Raises:
-        DataError: If the files cannot be read, or labels are asked for and the folder has none or has splits.
+        DataError: If the file type is unsupported, or labels are required and the folder has none or has splits.
     """
     labels = [*expected, *(spec.label_columns if spec else ())]
     wanted = _choose_label(spec, info, expected)
@@ -98,7 +98,10 @@ def list_examples(
 
 
 def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing, Match] | None:
-    """Pair a folder's images with masks outside it, as of images/train with masks/train. Paths start from a parent."""
+    """Pair a folder's images with masks outside the folder, such as images/train with masks/train.
+
+    Return a listing that is rooted at the common ancestor, and its match, or None if there are no such masks.
+    """
     if storage is None or listing.contents != IMAGES:
         return None
     root = listing.root
@@ -120,7 +123,7 @@ def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing,
 
 
 def list_files(storage: Files, folder: str) -> list[str]:
-    """Return the relative paths of the files below a folder, without litter."""
+    """Return the relative paths of all files below a folder, except for system and tool files."""
     return [path for path in _walk(storage, folder) if not is_litter(path)]
 
 
@@ -133,7 +136,7 @@ def _walk(storage: Files, folder: str) -> Sequence[str]:
 
 
 def can_train(listing: Listing, spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> bool:
-    """Return whether the files themselves have a layout with labels, which can give the requested columns."""
+    """Return whether a listing has a labeled folder layout that can supply the requested columns."""
     if listing.contents not in FEATURES:
         return False
     if not list_file_columns(spec, info) and not _list_columns(spec, info, expected) <= OWN_COLUMNS[listing.contents]:
@@ -143,7 +146,10 @@ def can_train(listing: Listing, spec: DataSpec | None, info: DataInfo | None, ex
 
 
 def list_telling_columns(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> set[str]:
-    """Return the requested columns that tell documents from tables. A model with one feature renames the text."""
+    """Return the requested column names by which `detect_contents` tells documents from tables.
+
+    For a trained model with one feature, custom names give an empty set, because documents can take any column name.
+    """
     columns = _list_columns(spec, info, expected)
     may_rename = info is not None and len(info.spec.features) == 1
     return set() if may_rename and not columns <= OWN_COLUMNS[TEXTS] else columns
@@ -155,7 +161,7 @@ def _list_columns(spec: DataSpec | None, info: DataInfo | None, expected: Collec
 
 
 def _choose_label(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> str | None:
-    """Return MASK or LABEL if the request decides between masks and classes. A spec may not have its task yet."""
+    """Return `MASK` or `LABEL` if the model, the spec or the `expected` columns imply masks or classes, else None."""
     if info is not None:
         return MASK if info.spec.has_masks else LABEL
     if MASK in _list_columns(spec, None, expected) or (spec is not None and spec.has_masks):
@@ -164,7 +170,7 @@ def _choose_label(spec: DataSpec | None, info: DataInfo | None, expected: Collec
 
 
 def report_skipped(listing: Listing, match: Match | None, paths: Iterable[str]) -> None:
-    """Warn of the files that are not used."""
+    """Log a warning that summarizes the skipped files `paths`, if there are any."""
     if skipped := sorted(paths):
         kind = listing.contents
         if match is not None:
@@ -183,7 +189,7 @@ def _refuse_splits(listing: Listing, match: Match) -> None:
 
 
 def _name_columns(contents: str, has_masks: bool, spec: DataSpec | None, info: DataInfo | None) -> tuple[str, str]:
-    """Name the columns of the files and the labels. They follow a trained model, or a spec for masks."""
+    """Return the feature and label column names: the defaults, or those of a trained model or a segmentation spec."""
     feature = FEATURES[contents]
     label = MASK if has_masks else LABEL
     known = spec if info is None else info.spec

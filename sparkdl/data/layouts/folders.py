@@ -1,4 +1,4 @@
-"""What a folder holds, for the calls and commands that choose the settings of a fit."""
+"""Description of a dataset folder's layout and splits, from which the API and the commands configure a fit."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class FolderContents(NamedTuple):
     """The layout of a folder of images or text files.
 
     Attributes:
-        description: One line for the user.
+        description: A one-line summary of the layout, for messages.
         train: Path of the training rows, which the readers open without options.
         valid: Path of the validation rows, if the folder has such a split with labels.
-        test: Path of the test rows, likewise.
+        test: Path of the test rows, if the folder has such a split with labels.
         label: The label column, or None if a table has the labels.
         task: "classification" or "segmentation", or None for a table.
         features: The feature columns. Empty for a table.
@@ -45,18 +45,18 @@ class FolderContents(NamedTuple):
 
 
 def describe_folder(path: str, spark: Any = None, *, label: object = None) -> FolderContents | None:
-    """Find the layout of a folder, and warn of the files that none of its splits uses.
+    """Detect the layout of a dataset folder, and warn about files that belong to none of its splits.
 
     Args:
         path: Path or URL.
-        spark: A session whose file systems list the folder.
+        spark: A Spark session, to list the folder through its file systems.
         label: The label that the user has named, if any. "label" rules out masks, and "mask" rules out classes.
 
     Returns:
         The layout, or None for a file, a folder of table files, a table, a catalog name or a missing path.
 
     Raises:
-        DataError: If the folder has files that cannot be read, has no labels, or can be read in several ways.
+        DataError: If the folder has an unsupported file type, no labels, or an ambiguous layout.
     """
     listing, storage = _list(path, spark)
     if listing is None:
@@ -90,7 +90,7 @@ def _list(path: str, spark: Any) -> tuple[Listing | None, Files | None]:
 
 
 def _report_unused(listing: Listing, match: Match) -> None:
-    """Warn of what the readers of the splits will not see."""
+    """Warn about tables and files outside the matched splits, and about classes that a split lacks."""
     if match.label is None:
         for table in sorted(set(filter(TABLE_NAME.fullmatch, listing.paths)) - set(match.splits.values())):
             log.warning(

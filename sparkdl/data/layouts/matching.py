@@ -1,4 +1,4 @@
-"""The layouts of folders. Each says whether it matches a listing, and which file has which label."""
+"""Folder layouts. Each layout's `match` tests a listing, and assigns labels and splits to its files."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ class Listing:
 
     Attributes:
         root: Path or URL of the folder.
-        paths: The relative paths of its files, without those of the operating system.
-        contents: What most files are, as a key of FILE_NAMES.
+        paths: The relative paths of the files, except for system and tool files.
+        contents: The dominant file type, as a key of `FILE_NAMES`.
         sample_table: Returns the first values of each column of a table file, as strings.
         read_image: Returns the content of the image file at a path or URL.
     """
@@ -61,12 +61,12 @@ class Listing:
 
     @cached_property
     def examples(self) -> list[str]:
-        """The files that are of the kind of `contents`."""
+        """The paths of the files that have the dominant file type, `contents`."""
         return list(filter(FILE_NAMES[self.contents].fullmatch, self.paths))
 
     @cached_property
     def masks(self) -> set[str]:
-        """The images that are segmentation masks, and so never examples of a class."""
+        """The paths of the segmentation masks, which must not become examples of a class."""
         images = self.examples if self.contents == IMAGES else []
         return find_masks(images, lambda path: self.read_image(f"{self.root}/{path}"))
 
@@ -75,13 +75,13 @@ class Listing:
 
 
 class Match(NamedTuple):
-    """How a layout reads a listing.
+    """The result of matching a folder layout against a listing.
 
     Attributes:
-        description: The layout, in the user's terms.
-        strength: How specific the evidence is. The strongest match is taken. Below 0, it cannot be trained on.
+        description: The name of the layout, for messages.
+        strength: The priority of the match; the highest wins. A negative value means too few classes to train on.
         label: LABEL or MASK, or None if a table has the labels.
-        labels: The class or the mask of each file that has one.
+        labels: The class name or the mask path of each labeled file, by its path.
         splits: The relative path of each split. Empty if the whole folder is the data.
     """
 
@@ -93,7 +93,7 @@ class Match(NamedTuple):
 
 
 class ClassFolders:
-    """One subfolder of images or text files per class, possibly in splits and in single wrapper folders."""
+    """The layout with one subfolder of images or text files per class, possibly inside split or wrapper folders."""
 
     def match(self, listing: Listing) -> Match | None:
         labels = self._label(listing.examples, "")
@@ -115,7 +115,7 @@ class ClassFolders:
         return Match(f"class folders of {listing.contents}", 1 if len(classes) > 1 else -1, LABEL, labels, splits)
 
     def _label(self, paths: Sequence[str], prefix: str) -> dict[str, str]:
-        """Map the files below `prefix` to the first folder that is not a mere wrapper."""
+        """Map each file below `prefix` to its class folder's name, skipping a folder that only wraps all classes."""
         below = {path: path[len(prefix) :].split("/") for path in paths if path.startswith(prefix)}
         names = {path: parts[0] for path, parts in below.items() if len(parts) > 1 and parts[0] != NO_CLASS}
         if len(set(names.values())) == 1 and 2 * sum(len(below[path]) > 2 for path in names) > len(names):
@@ -123,7 +123,7 @@ class ClassFolders:
         return {path: name.removeprefix(f"{LABEL}=") for path, name in names.items()}
 
     def _are_splits(self, names: Collection[str], is_nested: bool) -> bool:
-        """Tell splits from classes such as "train", "bullet_train" and "test_tube"."""
+        """Return whether the folder names are splits, and not classes such as "bullet_train" and "test_tube"."""
         splits = list(filter(None, map(find_split, names)))
         exact = {SPLITS[name.lower()] for name in names if name.lower() in SPLITS}
         if len(set(splits)) > 1:
@@ -133,7 +133,7 @@ class ClassFolders:
 
 
 class ImagesBesideMasks:
-    """Images, and masks of the same names in a folder that is named for masks, or with a suffix such as _mask."""
+    """The segmentation layout: each image has a mask of the same name in a mask folder, or with a suffix like _mask."""
 
     def match(self, listing: Listing) -> Match | None:
         if listing.contents != IMAGES:
@@ -152,7 +152,7 @@ class ImagesBesideMasks:
         return Match(description, self._weigh(listing, folders, labels), MASK, labels, splits)
 
     def _weigh(self, listing: Listing, folders: Mapping[str, list[str]], labels: Mapping[str, str]) -> int:
-        """Yield to class folders if the paired folders may be classes, and lack most of the images outside splits."""
+        """Return the match strength: 2, or 0 if the paired folders may be classes and hold a minority of the images."""
         paired = {name for name, paths in folders.items() if not labels.keys().isdisjoint(paths)}
         others = [name for name in folders.keys() - paired if not (names_masks(name) or find_split(name))]
         has_most = sum(len(folders[name]) for name in paired) > sum(len(folders[name]) for name in others)
@@ -183,7 +183,7 @@ class ImagesBesideMasks:
         return labels
 
     def _find_only_siblings(self, others: Collection[str], masks: Sequence[str]) -> Iterator[tuple[str, str]]:
-        """Yield each folder of masks with its one sibling, which may have any name."""
+        """Yield (image folder, mask folder) for each mask folder that has only one candidate sibling, of any name."""
         children = defaultdict(list)
         for parent, name in map(posixpath.split, filter(None, others)):
             children[parent].append(name)
@@ -201,7 +201,7 @@ class ImagesBesideMasks:
         return labels
 
     def _pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
-        """Pair by the stem, or else by the stem without words for the role and CamVid's suffixes."""
+        """Map images to masks with the same stem, or else the same without image and mask keywords, _L and _P."""
         exact = {get_stem(path): path for path in masks}
         loose = {remove_roles(re.sub("_[LP]$", "", stem)): path for stem, path in exact.items()}
         pairs = {path: exact.get(get_stem(path)) or loose.get(remove_roles(get_stem(path))) for path in images}
@@ -209,7 +209,7 @@ class ImagesBesideMasks:
 
 
 class TableBesideImages:
-    """Tables, one per split, with a column that names the images."""
+    """The layout with one table file per split, in which a column names the image files."""
 
     def match(self, listing: Listing) -> Match | None:
         tables = [path for path in listing.paths if TABLE_NAME.fullmatch(path) and "submission" not in path.lower()]
@@ -230,12 +230,16 @@ class TableBesideImages:
         return Match("a table that names images", strength, None, {}, _choose_splits(listing, labeled))
 
     def _list_files(self, table: str, sample: Mapping[str, list[str]]) -> list[list[str]]:
-        """Return the relative paths of the sampled files, for each column that names some."""
+        """Return the relative paths of the sampled images, as one list for each column that names image files."""
         found = [(find_named_files(table, names), names) for names in sample.values()]
         return [[(files.paths or {}).get(name, name) for name in names] for files, names in found if files]
 
     def _weigh(self, table: str, sample: Mapping[str, list[str]], files: Sequence[list[str]]) -> int:
-        """A table that names masks beats other layouts. One whose labels contradict class folders ties with them."""
+        """Return the table's match strength, where class folders have 1.
+
+        It is 3 if the table names masks, and 0 if a column only repeats the images' folders. Otherwise it is 1 if the
+        table's path contains "train" or "label", and else 0.
+        """
         if len(files) > 1 and any(names_masks(paths[0]) for paths in files):
             return 3
         folders = list(map(posixpath.dirname, files[0]))
@@ -246,12 +250,18 @@ class TableBesideImages:
 
 
 def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: bool = True) -> Match | None:
-    """Return the strongest match, if there is one. The `label` LABEL rules out masks, and MASK rules out classes.
+    """Match the folder layouts against a listing.
 
-    Class folders are matched without the masks among them.
+    Args:
+        listing: The folder's files.
+        label: `LABEL` rules out the segmentation layout, and `MASK` rules out class folders.
+        reads_tables: Whether to try the layout with a table of image names.
+
+    Returns:
+        The strongest match, or None. A match of class folders excludes any masks in those folders.
 
     Raises:
-        DataError: If the files can be read in several ways, or seem to have masks that cannot be paired.
+        DataError: If the file type is unsupported, the layout is ambiguous, or masks cannot be paired with images.
     """
     if listing.contents not in (IMAGES, TEXTS):
         raise explain_refusal(listing)
@@ -287,7 +297,7 @@ def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: b
 
 
 def _find_rival_of_masks(listing: Listing, match: Match) -> str | None:
-    """Return an unused folder beside the masks with one lossless file per image, as DRIVE's 1st_manual is."""
+    """Return an unmatched folder that may also hold the masks: one lossless file per image, as DRIVE's 1st_manual."""
     if match.label != MASK:
         return None
     masks = Counter(map(posixpath.dirname, match.labels.values()))
@@ -300,7 +310,10 @@ def _find_rival_of_masks(listing: Listing, match: Match) -> str | None:
 
 
 def find_mask_among_classes(match: Match) -> str | None:
-    """Return a lossless image in a folder that is named for masks, if at most one class is without such files."""
+    """Return a probable mask in a match of class folders, which suggests segmentation data, or else None.
+
+    Such a mask is a lossless image in a folder with a mask keyword. At most one class may be without such images.
+    """
     classes = set(match.labels.values())
     if match.label != LABEL or len(classes) < 2 or any(map(names_wearing, classes)):
         return None
@@ -315,7 +328,7 @@ def find_mask_among_classes(match: Match) -> str | None:
 
 
 def explain_refusal(listing: Listing) -> DataError:
-    """Return the error for a folder without a layout, which says what was found and what would work."""
+    """Build the error for a folder that matches no layout, with a summary of its files and the supported layouts."""
     problem = "without labels" if listing.contents in (IMAGES, TEXTS) else "that sparkdl does not read"
     advice = f"{ADVICE} Object detection is not supported." if listing.contents == IMAGES else ADVICE
     if listing.masks:
@@ -324,7 +337,7 @@ def explain_refusal(listing: Listing) -> DataError:
 
 
 def summarize_files(paths: Iterable[str], shown: int = 6) -> str:
-    """Describe files by their first folders and extension, as in "20 in images/ (such as images/a.png)"."""
+    """Summarize paths by top-level folder and extension, as in "20 files such as images/a.png, notes.txt"."""
     groups = defaultdict(list)
     for path in paths:
         extension = posixpath.splitext(path)[1].lower()
@@ -337,14 +350,14 @@ def summarize_files(paths: Iterable[str], shown: int = 6) -> str:
 
 
 def find_merged_folders(match: Match) -> list[str]:
-    """Return the folders whose files share a class with those of another folder."""
+    """Return the nested folders that are merged into one class because they are below the same class folder."""
     folders = {posixpath.dirname(path): name for path, name in match.labels.items() if match.label == LABEL}
     counts = Counter(folders.values())
     return sorted(folder for folder, name in folders.items() if counts[name] > 1)
 
 
 def _choose_splits(listing: Listing, found: Mapping[str, str | None]) -> dict[str, str]:
-    """Map each split to one of the paths that were found for it. A plain name such as "train" beats "train_extra"."""
+    """Choose one path per split from `found`, the split of each path. A plain name like "train" beats "train_extra"."""
     splits = {}
     for split in USED_SPLITS:
         paths = [path for path in found if found[path] == split]
@@ -361,7 +374,7 @@ def _choose_splits(listing: Listing, found: Mapping[str, str | None]) -> dict[st
 
 
 def find_wrapper(paths: Sequence[str]) -> str:
-    """Return the folders that all paths start with, including the last slash."""
+    """Return the common folder prefix of the paths, including its trailing slash."""
     common = posixpath.commonprefix(list(paths))
     return common[: common.rfind("/") + 1]
 
@@ -371,7 +384,7 @@ def _find_own_split(folder: str) -> str | None:
 
 
 def _cut_after(path: str, name: str) -> str:
-    """Return the folder of a file up to the first part called `name`."""
+    """Return the prefix of `path` up to and including the first folder called `name`."""
     before, found, _ = f"/{path}".partition(f"/{name}/")
     return (before + found).strip("/")
 

@@ -1,4 +1,4 @@
-"""The image files that a column of a table names, in the folders beside the table."""
+"""Search for the image files that a table's column names, in the folders beside the table file."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ MAX_DEPTH = 3
 
 
 class NamedFiles(NamedTuple):
-    """The files that the values of a column name.
+    """The mapping from the values of a table's column to image files.
 
     Attributes:
         folder: The table's folder.
-        paths: The path from `folder` for each name. None if the names are such paths themselves.
-        tie: Files that fit one name equally well.
+        paths: The path relative to `folder` for each value, or None if the values are already such paths.
+        tie: Two files that match the same value, if the mapping is ambiguous.
     """
 
     folder: str
@@ -46,7 +46,7 @@ class NamedFiles(NamedTuple):
     tie: Sequence[str] = ()
 
     def require_no_tie(self, column: str) -> None:
-        """Raise DataError if the names fit the files of several folders."""
+        """Raise DataError if a value of `column` matches several files."""
         if self.tie:
             raise DataError(
                 f"A name in the column {column!r} must lead to one file in {redact(self.folder)}; got "
@@ -64,14 +64,14 @@ class NamedFiles(NamedTuple):
 
 
 def find_named_files(table_path: str, names: Sequence[str]) -> NamedFiles | None:
-    """Find out whether the sampled values of a column name image files beside the table.
+    """Detect whether the sampled values of a column name image files beside the table.
 
     Args:
         table_path: Path or URL of the table file.
         names: Values of the column, as strings.
 
     Returns:
-        The files, or None unless most values are distinct and name one.
+        The mapping from values to files, or None unless most values are distinct and name a file.
     """
     # Labels and counts may equal the stems of numbered files, but they repeat.
     distinct_share = 0.5 if any(map(IMAGE_NAME.fullmatch, names)) else 0.9
@@ -113,7 +113,7 @@ def _search(table_path: str, names: Sequence[str], are_masks: bool) -> NamedFile
 
 
 def may_have_files(table_path: str) -> bool:
-    """Return whether a path is that of one table file, beside which there may be images."""
+    """Return whether `table_path` is a single table file, the only case in which images are searched beside it."""
     if is_remote(table_path):
         return TABLE_NAME.fullmatch(table_path) is not None
     return os.path.isfile(to_local_path(table_path))
@@ -123,7 +123,7 @@ def may_have_files(table_path: str) -> bool:
 def _index_groups(
     folder: str, table: str, hints: frozenset[str], depths: frozenset[int], are_masks: bool, version: int
 ) -> list[Callable[[], dict[str, list[str]]]]:
-    """Return a lazy index for each group of subfolders, starting with that whose name fits the table best."""
+    """Return a lazy name index for each group of image subfolders, best match first. `version` keys the cache."""
     images = _list_images(folder, hints)
     groups = defaultdict(list)
     for subfolder in images:
@@ -140,7 +140,7 @@ def _index_groups(
 
 
 def _index_by_name(paths: Iterable[str], depths: Iterable[int]) -> dict[str, list[str]]:
-    """Map names with `depths` folders to files. A name may lack the extension, and a number its leading zeros."""
+    """Index image paths by file name with `depths` parent folders, also without the extension and leading zeros."""
     index = defaultdict(list)
     for path in paths:
         for name in {"/".join(path.split("/")[-1 - depth :]) for depth in depths}:
@@ -151,7 +151,7 @@ def _index_by_name(paths: Iterable[str], depths: Iterable[int]) -> dict[str, lis
 
 
 def _list_images(root: str, hints: frozenset[str]) -> dict[str, list[str]]:
-    """List the images by subfolder. The search goes deep only below names that suggest images, and the `hints`."""
+    """List the image files by subfolder. Only `hints` and split, image or mask folders are searched in depth."""
     images = {}
     queue = deque([("", False)])
     for _ in range(MAX_FOLDERS):

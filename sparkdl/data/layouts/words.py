@@ -1,4 +1,4 @@
-"""What the names of folders and files say about their role: a split, images or masks."""
+"""Keywords in folder and file names that indicate a split, images or masks."""
 
 from __future__ import annotations
 
@@ -31,35 +31,35 @@ NOT_A_CLASS = re.compile(
 
 
 def find_split(path: str) -> str | None:
-    """Return the first split that a path names: "train", "valid", "test" or "unlabeled"."""
+    """Return the split of the first split keyword in a path: "train", "valid", "test" or "unlabeled", or else None."""
     word = SPLIT_WORD.search(_separate_words(path))
     return SPLITS[word[1]] if word else None
 
 
 def names_masks(path: str) -> bool:
-    """Return whether a path has a word for masks, as "train_labels" does and the class "with_mask" does not."""
+    """Return whether a path has a mask keyword, as "train_labels" does. A class such as "with_mask" does not count."""
     return bool(MASK_WORD.search(_separate_words(path))) and not names_wearing(path)
 
 
 def list_mask_names(path: str) -> tuple[str, ...]:
-    """Return the folders of a path that have a word for masks, and then such words in the file's name."""
+    """Return a path's folder names that contain a mask keyword, followed by the mask keywords in its file name."""
     *folders, name = _separate_words(path).split("/")
     named = [f"{folder}/" for folder in folders if MASK_WORD.search(folder)]
     return (*named, *(word[0] for word in MASK_WORD.finditer(name)))
 
 
 def names_wearing(path: str) -> bool:
-    """Return whether a path names a class such as "no_mask"."""
+    """Return whether a path names a class of face-mask classification, such as "no_mask" or "with_mask"."""
     return bool(WEARING.search(_separate_words(path)))
 
 
 def names_images(path: str) -> bool:
-    """Return whether a path has a word for images."""
+    """Return whether a path has an image keyword, such as "images" or "photos"."""
     return bool(IMAGE_WORD.search(_separate_words(path)))
 
 
 def find_only_sibling(mask: str, others: Collection[str]) -> str | None:
-    """Return the one name, among the folders beside that of masks, that can hold their images."""
+    """Return the only sibling in `others` that can hold the images of the mask folder `mask`, or else None."""
     split = find_split(mask)
     fitting = [name for name in others if find_split(name) == split]
     if not fitting and split is None:
@@ -68,13 +68,13 @@ def find_only_sibling(mask: str, others: Collection[str]) -> str | None:
 
 
 def remove_roles(path: str) -> str:
-    """Remove the words for images and masks, so that "train/images" and "masks/train" become equal."""
+    """Remove the image and mask keywords from a path, so that "train/images" and "masks/train" become equal."""
     words = IMAGE_WORD.sub("", MASK_WORD.sub("", _separate_words(path)))
     return " ".join(re.findall(r"[^\W_]+", words))
 
 
 def is_jpeg(path: str) -> bool:
-    """Return whether a file is named as a JPEG, which masks rarely are."""
+    """Return whether a path has a JPEG extension, which masks rarely have."""
     return path.lower().endswith((".jpg", ".jpeg"))
 
 

@@ -65,7 +65,7 @@ _row_limits: WeakKeyDictionary[DataFrame, int] = WeakKeyDictionary()  # bounds o
 
 @dataclass(frozen=True)
 class InputPlan:
-    """What Spark's query plan tells about the `columns` of `df`.
+    """Properties of the `columns` of `df`, estimated from Spark's query plan.
 
     Attributes:
         df: The input.
@@ -190,7 +190,7 @@ class InputPlan:
 
     @cached_property
     def _spine(self) -> list[str]:
-        """The operators from the root down to the first source, without those of subqueries."""
+        """The plan's operators on the path from the root to the first leaf, excluding subqueries."""
         spine = []
         depth = -INDENT
         for prefix, operator, *_ in NODE.findall(self.text):
@@ -203,31 +203,31 @@ class InputPlan:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether the rows may have the order of their source or of a sort, and not the arbitrary one of a shuffle."""
+        """Whether the row order may be meaningful, because it comes from the source or a sort and not a shuffle."""
         deciding = (each for each in self._spine if each.startswith("Sort ") or PARTITIONER.match(each))
         last = next((each for each in deciding if not re.match(r"GlobalLimit |Repartition \d+, false", each)), "Sort ")
         return last.startswith(("Sort ", "Window", "Union"))
 
     @property
     def may_expand(self) -> bool:
-        """Whether the rows may be far more than those of the sources, as after a cross join or `explode`."""
+        """Whether the query may output far more rows than its sources have, as a cross join or `explode` does."""
         return re.search(r"NestedLoopJoin|CartesianProduct|\bGenerate\b", self._explained) is not None
 
     @property
     def may_vary(self) -> bool:
-        """Whether a repeated task may produce other rows, and not only another order."""
+        """Whether the query is nondeterministic: a retried task may produce different rows, not just a new order."""
         return VARYING.search(self.text) is not None
 
     @property
     def may_be_pruned(self) -> bool:
-        """Whether the files are so many or so partitioned that a later filter should still reach them."""
+        """Whether a later filter may skip many files: the source is huge, or is partitioned and not yet filtered."""
         has_filter = any(each.startswith("Filter ") for each in self.operators)
         is_partitioned = any(re.search(r"/\w+=[^/]*/", path) for path in self.files)
         return self.source_bytes >= LISTED_BYTES or (is_partitioned and not has_filter)
 
     @property
     def chosen_partitions(self) -> int | None:
-        """The number of partitions that the query has set with `repartition` or `coalesce`, if they still hold."""
+        """The partition count from the query's `repartition` or `coalesce`, or None if none is still in effect."""
         last = next(filter(PARTITIONER.match, self._spine), "")
         fixed = FIXED_PARTITIONS.match(last)
         if not last and (cached := re.search(r"InMemoryRelation [\s\S]*?((Exchange|Coalesce) .*)", self.text)):

@@ -34,7 +34,7 @@ def gather_groups(df: DataFrame, keys: Sequence[str]) -> DataFrame:
 
 
 def join_sentences(df: DataFrame, columns: Sequence[str], listed: Sequence[str]) -> DataFrame:
-    """Join the rows of each sentence into lists, if the first of the `listed` columns has one word per row.
+    """Merge each sentence's rows into lists if the first `listed` column has one word per row. Else return `df`.
 
     One task joins all rows, because a sentence may continue in the next partition.
     """

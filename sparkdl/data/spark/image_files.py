@@ -47,7 +47,7 @@ MAX_DOCUMENT_BYTES = 1 << 20  # a larger file is taken for a table, since it cou
 
 
 def _find_storage(spark: SparkSession, path: str) -> Files | None:
-    """Return the file system that lists a folder, or None if only Spark's readers can."""
+    """Return the file system of a path, or None for a glob or over Spark Connect, where only Spark can list it."""
     if is_connect_session(spark):
         return None
     storage = get_session_filesystem(path, spark)
@@ -55,7 +55,7 @@ def _find_storage(spark: SparkSession, path: str) -> Files | None:
 
 
 def describe_path(spark: SparkSession, path: str) -> tuple[Listing | None, Files | None]:
-    """Return the listing of a path unless it holds tables, and the file system that can list its surroundings."""
+    """Return the listing of a folder of images or documents, and the folder's file system. Either may be None."""
     path = to_spark_url(path, spark)
     storage = _find_storage(spark, path)
     if storage is not None and contents.is_table_folder(Location(storage, path)):
@@ -68,7 +68,7 @@ def describe_path(spark: SparkSession, path: str) -> tuple[Listing | None, Files
 def _list_folder(
     spark: SparkSession, path: str, storage: Files | None, options: Mapping[str, Any], columns: Collection[str] = ()
 ) -> Listing | None:
-    """List a folder or a pattern, unless it holds tables. Without `storage`, text files count as tables."""
+    """List the files of a folder or a glob, or return None for tables. Without `storage`, text counts as tables."""
 
     def read_head(name: str) -> bytes:
         file = f"{root}/{name}"
@@ -105,10 +105,11 @@ def read_folder(
 ) -> DataFrame | str | None:
     """Read the images or documents in a folder, with their classes or masks.
 
-    `file_format` is that of the files at the folder's top, or binaryFile, whose columns and partitions are kept.
+    `file_format` is the format of the folder's top-level files. With binaryFile, that source's columns are kept, and
+    partitioned folders are left to Spark.
 
     Returns:
-        The rows, or the path of the table that has them, or None if the folder holds other data.
+        A DataFrame of the files, the path of a table file that lists them, or None if the folder holds other data.
     """
     is_declared = file_format is not None and file_format not in TEXT_FORMATS
     encoding = options.get("encoding")
@@ -138,7 +139,7 @@ def read_folder(
 
 
 def resolve_path_columns(rows: DataFrame, table_path: str, spec: DataSpec | None, info: DataInfo | None) -> DataFrame:
-    """Replace the names of images and masks by their paths, if the first ones lead to files beside the table."""
+    """Replace image and mask names by full paths, in each column whose first values name files beside the table."""
     names = image_files.list_file_columns(spec, info)
     fields = [f for f in rows.schema if f.name in names and isinstance(f.dataType, T.StringType | T.IntegralType)]
     for field in fields if fields and may_have_files(table_path) else ():
@@ -163,7 +164,7 @@ def resolve_path_columns(rows: DataFrame, table_path: str, spec: DataSpec | None
 def _join_labels(
     spark: SparkSession, source: DataFrameReader, pattern: str | None, examples: Examples, listing: Listing
 ) -> DataFrame:
-    """Load the files of `examples`, with their class or the content of their mask as VALUE."""
+    """Load the files of `examples`, with each file's class name or mask bytes in the column `VALUE`."""
 
     def load(paths: Collection[str]) -> DataFrame:
         segments = F.split("path", "/+")
@@ -189,7 +190,7 @@ def _join_labels(
 
 
 def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
-    """Return the URLs that hold the files. Spark enters a folder whose name starts with _ only if it is named."""
+    """Return the URLs from which Spark loads `paths`. Folders starting with _ are listed, or Spark would skip them."""
     if unseen := [path for path in paths if posixpath.basename(path).startswith("_")]:
         example = redact(f"{root}/{unseen[0]}")
         log.warning("Spark skips %d file(s) whose names start with _, such as %s. Rename them", len(unseen), example)
@@ -200,7 +201,7 @@ def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
 
 
 def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:
-    """Return the text of the files. All are read once here, to report their encoding on the driver."""
+    """Return a column of the decoded documents. A job first reads all files, to warn about encoding fallbacks."""
     use_driver_python(rows.sparkSession)
     columns = "text string, is_assumed boolean"
     decode = F.udf(lambda data, path: contents.decode_document(data, redact(path), encoding), columns, useArrow=False)
@@ -211,7 +212,7 @@ def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:
 
 
 def _split_root(path: str, uris: Sequence[str]) -> tuple[str, list[str]]:
-    """Return the URI of the folder that was asked for, and the files' paths from there."""
+    """Split file URIs into the URI of the requested folder `path` and the sorted paths relative to that folder."""
     common = find_wrapper(uris).split("/")[:-1]
     name = path.rstrip("/").rpartition("/")[2]
     root = "/".join(common[: len(common) - (common[::-1].index(name) if name in common else 0)])

@@ -109,7 +109,7 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
 
 
 def _count_waves(slots: int) -> int:
-    """Return how many tasks each slot runs while rows are counted, since a task reports its rows only when it ends."""
+    """Return the tasks per slot. Progress reporting needs several, since a task reports its rows only when it ends."""
     counter = COUNTER.get()
     return 1 if counter is None else round_to_tasks(counter.total / (slots * COUNTED_TASK_ROWS), MAX_WAVES)
 

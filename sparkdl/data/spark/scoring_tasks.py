@@ -1,10 +1,10 @@
-"""Divide the rows of a DataFrame among the tasks that score them, without running a job.
+"""Partitioning of a DataFrame for scoring, decided from its query plan without running a job.
 
-Spark sizes partitions by bytes, which suits a cheap model. An expensive model gets tasks of about `TASK_S` seconds, so
-that they balance, are cheap to repeat, and can use executors that arrive later.
+Spark sizes partitions by bytes, which suits a cheap model. An expensive model gets tasks of about `TASK_S` seconds,
+which balance the load, are cheap to retry, and can use executors that arrive later.
 
-Rows keep their order if the query defines one. Splitting by position is safe only if a repeated task numbers its rows
-in the same way, or if Spark notices that it did not. Otherwise rows are split by their features, or not at all.
+Rows keep their order if the query defines one. Partitioning by row position is safe only if a retried task numbers its
+rows identically, or if Spark detects the mismatch. Otherwise rows are hash-partitioned by feature, or left in place.
 """
 
 from __future__ import annotations
@@ -44,9 +44,17 @@ TASK = "_sparkdl_task"
 
 
 def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shape: Shape | None = None) -> DataFrame:
-    """Repartition `df` if that speeds up scoring its `columns`. Warn if an expensive model's tasks stay too large.
+    """Repartition a DataFrame if that speeds up scoring. Warn if an expensive model's tasks stay too large.
 
-    If the model samples its answers, and equal rows may end up in different tasks, the column `COPY` is appended.
+    Args:
+        df: The rows to score.
+        columns: The columns that the model reads.
+        cost: The estimated cost of scoring one row.
+        shape: Shape of one sample, if known.
+
+    Returns:
+        `df` or its repartitioned rows. If the model samples its answers and duplicate rows may land in different
+        tasks, the appended column `COPY` numbers the duplicates.
     """
     plan = InputPlan(df, columns, shape, pruned=False)
     if df.isStreaming:
@@ -58,7 +66,7 @@ def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shap
 
 
 def weigh_rows(cost: RowCost) -> Column:
-    """Return each row's cost in characters."""
+    """Return a column of each row's scoring cost in characters: its capped text lengths plus `cost.fixed_chars`."""
     lengths = {name: F.length(quote_column(name).cast("string")) for name in cost.text_chars}
     # `least` ignores nulls, which must count as empty.
     read = (F.least(F.coalesce(lengths[name], F.lit(0)), F.lit(float(n))) for name, n in cost.text_chars.items())
@@ -66,7 +74,7 @@ def weigh_rows(cost: RowCost) -> Column:
 
 
 def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
-    """Split only rows that can be read twice, into at most one task per slot."""
+    """Repartition a cheap model's input into at most one task per slot, but only if the input is safe to reread."""
     # An RDD may be the micro-batch of a stream, and a user who coalesces has chosen the number of output files.
     is_candidate = plan.source_bytes < LISTED_BYTES and not re.search("LogicalRDD|Repartition ", plan.text)
     if not (is_candidate and plan.is_repeatable):
@@ -84,7 +92,7 @@ def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
 
 
 def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
-    """Split the rows after any query, unless the user has chosen the partitions or they are too risky to change."""
+    """Repartition an expensive model's input, unless the user has set its partitions or a retry could lose rows."""
     df = plan.df
     if (chosen := plan.chosen_partitions) is not None:
         if chosen < slots:
@@ -125,14 +133,14 @@ def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFra
 
 
 def _checks_retries(spark: SparkSession) -> bool:
-    """Return whether Spark repeats or fails the later stages if a repeated task writes other rows than before."""
+    """Return whether Spark's shuffle checksums detect a retried task whose output differs from its first attempt."""
     with suppress(*SPARK_ERRORS):  # an older version lacks the setting
         return str(spark.conf.get(RETRY_CHECK)).lower() == "true"
     return False
 
 
 def _estimate_scoring_s(plan: InputPlan, cost: RowCost) -> float | None:
-    """Return the seconds that one core takes for the rows of the plan's sources, or None if their size is unknown."""
+    """Estimate the CPU seconds to score all rows of the plan's sources, or return None if their size is unknown."""
     work = min(plan.work, plan.source_work)
     if work == math.inf:
         return None
@@ -143,14 +151,14 @@ def _estimate_scoring_s(plan: InputPlan, cost: RowCost) -> float | None:
 
 
 def _count_tasks(seconds: float, cost: RowCost, slots: int) -> int:
-    """Return a multiple of `slots` for which the tasks take about `TASK_S`."""
+    """Return the task count, a multiple of `slots`, that divides `seconds` of work into tasks of about `TASK_S`."""
     least = TEXT_WAVES if cost.text_chars and slots > 1 else 1
     most = max(MAX_WAVES, MIN_TASK_LIMIT // slots)
     return slots * max(least, round_to_tasks(seconds / TASK_S / slots, most))
 
 
 def _number_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
-    """Append the column `POSITION`, which orders the rows, and `COPY` if the answers are sampled."""
+    """Append the sort key `POSITION`. If the model samples its answers, also number duplicate rows in `COPY`."""
     # The order of a shuffle's rows changes when a task is repeated, but that of their hashes does not.
     order = F.monotonically_increasing_id() if plan.is_ordered else F.xxhash64(F.struct("*").cast("string"))
     numbered = plan.df.select("*", order.alias(POSITION))
@@ -161,7 +169,7 @@ def _number_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
 
 
 def _split_by_length(numbered: DataFrame, cost: RowCost, slots: int, tasks: int) -> DataFrame:
-    """Cut the rows into at most `tasks` runs of equal work. One task adds up the work, and the input is read once."""
+    """Split the rows, in order, into at most `tasks` partitions of equal text length. One task sums the lengths."""
     work = weigh_rows(cost)
     # Spark logs a warning about a window without a partition.
     window = Window.partitionBy(F.col(POSITION).isNull() | (work < 0)).orderBy(POSITION)
@@ -174,7 +182,7 @@ def _split_by_length(numbered: DataFrame, cost: RowCost, slots: int, tasks: int)
 
 
 def _split_into_ranges(numbered: DataFrame, plan: InputPlan, tasks: int) -> DataFrame:
-    """Cut the rows into runs with about equally many rows. Spark reads the rows once more to find the bounds."""
+    """Range-partition the rows by `POSITION`. Spark reads the rows an extra time to sample the range bounds."""
     if not plan.is_repeatable or "LogicalRDD" in plan.text:
         # Both reads then come from a shuffle's files. The projection keeps Spark from dropping that shuffle.
         numbered = numbered.repartition(POSITION).withColumn(POSITION, F.col(POSITION) + 1)

@@ -110,7 +110,7 @@ class DatasetStats:
             self._swatches |= findings.swatches
 
     def _log_notices(self, packing: RowStorageSpec) -> None:
-        """Warn of what reading has cut or changed in usable rows, and remove those findings from `found`, in place."""
+        """Warn about values that were truncated or changed in valid rows, and remove those entries from `found`."""
         spec = packing.spec
         for message, rows in self.truncated.items():
             log.warning("In %s of %s rows, %s", f"{rows:,}", f"{self.rows:,}", message)

@@ -95,7 +95,7 @@ def _measure_scales(rows: Array) -> Scales:
 
 
 def has_rare_pixels(x: Array) -> bool:
-    """Return whether samples x (N, D) are pixels, of which standardization would magnify some that are rarely lit."""
+    """Return whether x (N, D) holds pixels, some so nearly constant that standardization would magnify them."""
     if not _holds_pixels(x.T):
         return False
     return bool((MAX_DEVIATIONS * x.std(axis=0) < np.ptp(x)).any())

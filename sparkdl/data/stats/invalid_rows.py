@@ -32,7 +32,7 @@ class InvalidRowsError(DataError):
     """An error about invalid rows. Retraining uses its attributes to find their partition and file.
 
     Attributes:
-        spec: The `DataSpec` that has refused the rows.
+        spec: The `DataSpec` under which the rows are invalid.
         shape: If the rows differ in the shape of their feature, the most frequent shape.
     """
 
@@ -74,7 +74,7 @@ class InvalidRowCollector:
         found: Problems by column and reason.
         sizes: Row counts by sample shape. If no shape was declared, only the whole dataset shows which is right.
         truncated: Number of rows whose list was cut, by the message that describes the cut.
-        swatches: The classes of the masks with their colors, by which the whole dataset shows conflicting palettes.
+        swatches: The (class, color) pairs of the masks, for detecting conflicting palettes across the dataset.
     """
 
     def __init__(self, rows: int, place: int = 0, start: int = 0, *, positions: Array | None = None) -> None:
@@ -108,7 +108,7 @@ class InvalidRowCollector:
         merge_invalid_row_counts(self.found, {(column, reason): finding})
 
     def count_truncated(self, column: str, lengths: Array, limit: int, kept_end: str, setting: str) -> None:
-        """Count the lists whose `lengths` exceed `limit`. Their rows stay valid, with the "first" or "last" items."""
+        """Count the lists whose `lengths` exceed `limit`. Their rows stay valid; `kept_end` is "first" or "last"."""
         if rows := int(np.count_nonzero(lengths > limit)):
             cut = f"column {column!r} is truncated to its {kept_end} {limit:,} items"
             self.truncated[f"{cut}. To read more, raise {setting} and train a new model."] += rows

@@ -120,7 +120,7 @@ class TableStats:
         return self.counts[name].to_sorted_table(self.codes.get(name))
 
     def summarize_lengths(self) -> RowLengths | None:
-        """Return the sizes of the rows, or None if they have no tokens."""
+        """Return the token counts and the mean stored size of the rows, or None if the rows have no tokens."""
         counted = dict(+self.tokens)
         return RowLengths(counted, self.bytes / self.rows) if any(counted) else None
 

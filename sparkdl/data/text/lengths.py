@@ -13,7 +13,7 @@ from sparkdl.data.text.values import SIZE
 
 
 class RowLengths(NamedTuple):
-    """The sizes of the training rows.
+    """The token counts and the stored size of the training rows.
 
     Attributes:
         rows_by_tokens: Number of rows with each token count, which is the sum over a row's columns.
@@ -35,13 +35,13 @@ class RowLengths(NamedTuple):
         return float(probabilities @ tokens / self.mean_tokens)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the sizes as JSON data."""
+        """Return the token counts and the row size as JSON data."""
         rows = {str(tokens): rows for tokens, rows in sorted(self.rows_by_tokens.items())}
         return {"rows_by_tokens": rows, "row_bytes": self.row_bytes}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> RowLengths:
-        """Rebuild the sizes from the output of `to_json`."""
+        """Rebuild a `RowLengths` from the output of `to_json`."""
         return cls(
             {int(tokens): int(rows) for tokens, rows in data["rows_by_tokens"].items()}, float(data["row_bytes"])
         )

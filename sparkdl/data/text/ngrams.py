@@ -49,7 +49,7 @@ def split_words(text: str) -> list[str]:
 
 @dispatch_to("sparkdl.data.text._ngram_kernels")
 def join_words(texts: Sequence[str], spacing: Mapping[int, str], max_words: int) -> tuple[list[bytes], Array]:
-    """Return the first `max_words` words of each folded text in UTF-8, and a mask (N,) of the texts with more."""
+    """Return each text's first `max_words` words, space-separated in UTF-8, and a mask (N,) of the truncated texts."""
     split = [text.translate(spacing).split() for text in texts]
     return [" ".join(words[:max_words]).encode() for words in split], np.fromiter(map(len, split), int) > max_words
 
@@ -75,7 +75,10 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
 
 @dispatch_to("sparkdl.data.text._ngram_kernels")
 def list_keys(codes: Array, rows: Array, buckets: int) -> Array:
-    """Return the keys of all n-grams, unordered and possibly repeated, for padded texts' code points and their rows."""
+    """Hash the word and character n-grams of padded texts to keys, which are unordered and may repeat.
+
+    `codes` holds the code points of all texts, and `rows` the row of each. A key combines row, n-gram type and bucket.
+    """
     chars = codes.view(np.uint64)
     keys = [
         (2 * rows[starts] + family) * buckets + (mix64(hashes) % np.uint64(buckets)).view(np.int64)

@@ -55,7 +55,7 @@ class VariableLengthKind(Kind):
         return np.asarray(stored[:, SIZE] == 0)
 
     def _select_values(self, rows: pa.RecordBatch, name: str) -> pa.Array:
-        """Return the values that the column `name` serializes."""
+        """Return the input values to serialize for the column `name`."""
         return decode_arrow_encodings(rows.column(name))
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
@@ -65,7 +65,7 @@ class VariableLengthKind(Kind):
     def serialize_examples(
         self, name: str, values: pa.Array, labels: pa.RecordBatch, missing: Markers, problems: InvalidRowCollector
     ) -> Payloads:
-        """Convert the values of rows to train or evaluate on. The network's input may include their `labels`."""
+        """Serialize a column's values for training or evaluation. A subclass may include `labels` in the input."""
         return self._serialize(name, values, missing, problems)
 
     def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
@@ -106,9 +106,9 @@ def serialize_columns(
     records: Array,
     labels: pa.RecordBatch | None = None,
 ) -> dict[int, Payloads]:
-    """Serialize each column of varying length, by its index, and write its headers to `records`, in place.
+    """Serialize the variable-length columns, and write their headers to `records`, in place.
 
-    `labels` are the label columns of rows to train or evaluate on.
+    Return the payloads by column index. `labels` holds the label columns in training and evaluation, and is else None.
     """
     by_column = {}
     for i, column in enumerate(columns):

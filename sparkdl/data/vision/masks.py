@@ -26,7 +26,7 @@ STRAY_SHARE = 0.01  # of the pixels far from edges, that may have a value of the
 
 
 class Swatch(NamedTuple):
-    """A class that occurs in a file, the class of its color, and whether the former is an index into a palette."""
+    """A class value in a mask file, the class number of its color, and whether the value is a palette index."""
 
     value: int
     color: int
@@ -34,7 +34,7 @@ class Swatch(NamedTuple):
 
 
 class Mask(NamedTuple):
-    """The classes (H, W) of a file, their colors, and whether blurred edges were rounded to 0 and 255."""
+    """A decoded mask: its classes (H, W), their colors, and whether blurred edges were rounded to 0 and 255."""
 
     classes: Array
     swatches: Collection[Swatch] = ()
@@ -43,12 +43,15 @@ class Mask(NamedTuple):
 
 @explain_memory_error("decode a mask")
 def decode_mask(data: bytes, *, by_color: bool = False, finds_blends: bool = True) -> Mask:
-    """Decode an image file to upright classes.
+    """Decode a mask file to one class per pixel, in the upright orientation.
 
     Args:
         data: Content of the file.
         by_color: Whether a pixel of a palette or 1-bit image has the class of its color instead of its index.
         finds_blends: Whether lossless files are checked for antialiased edges.
+
+    Returns:
+        The classes (H, W) and their colors.
 
     Raises:
         ValueError: If the file is damaged, or if compression or antialiasing has mixed more than two classes.
@@ -74,7 +77,7 @@ def decode_mask(data: bytes, *, by_color: bool = False, finds_blends: bool = Tru
 
 
 def have_conflicts(swatches: Collection[Swatch]) -> bool:
-    """Return whether, among distinct swatches, an index has two colors or a color has two classes."""
+    """Return whether distinct swatches give a palette index two colors, or a color two classes."""
     indices = [swatch.value for swatch in swatches if swatch.is_index]
     pairs = {(swatch.value, swatch.color) for swatch in swatches}
     return len({*indices}) < len(indices) or len({color for _, color in pairs}) < len(pairs)
@@ -107,7 +110,7 @@ def _number_colors(rgb: Array) -> Array:
 
 
 def _list_values(classes: Array) -> tuple[Array, int]:
-    """Return the sorted values, and how many of them fill no 2 x 2 pixels although most pixels lie in such areas."""
+    """Return a mask's sorted values, and the number of probable edge blends: values that fill no 2 x 2 block."""
     corner = classes[1:, 1:]
     is_solid = (corner == classes[1:, :-1]) & (corner == classes[:-1, 1:]) & (corner == classes[:-1, :-1])
     # The first pixel of each run is enough, and spares sorting them all.
@@ -118,7 +121,7 @@ def _list_values(classes: Array) -> tuple[Array, int]:
 
 
 def _round_to_black_and_white(image: Any) -> Array | None:
-    """Return classes of 0 and 255, or None unless all other values are explained by the edges between those two."""
+    """Threshold a blurred binary mask to 0 and 255. Return None if edge blur does not explain its other values."""
     pillow = import_pillow()
     gray = np.asarray(image.convert("L"))
     if 0 < gray.max() <= 127:  # small class numbers, which rounding would erase

@@ -1,4 +1,4 @@
-"""The range of values that image files of more than 8 bits share."""
+"""Choice and checking of the pixel range that scales image files of more than 8 bits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MIN_LEVELS = 8  # of 256, that most pixels should span
 
 
 def choose_pixel_range(images: Iterable[Array]) -> PixelRange | None:
-    """Return a range that holds the values of these images and of similar ones, or None without images."""
+    """Return a (low, high) pixel range that covers sampled images with a margin, or None if they have no contrast."""
     rng = np.random.default_rng(0)
     parts = [np.append(rng.choice(x.ravel(), min(x.size, SAMPLE_PIXELS), False), (x.min(), x.max())) for x in images]
     values = np.concatenate([[], *parts])
@@ -47,7 +47,7 @@ def choose_pixel_range(images: Iterable[Array]) -> PixelRange | None:
 def check_pixel_range(
     content: object, pixel_range: PixelRange | None, column: str, row: int, problems: InvalidRowCollector
 ) -> None:
-    """Add a notice to `problems` if `content` is a file of more than 8 bits that the range does not cover."""
+    """Add a notice to `problems` if `content` is an image file of more than 8 bits that exceeds `pixel_range`."""
     if not isinstance(content, bytes) or (values := read_deep_pixels(content)) is None:
         return
     low, high = values.min(), values.max()
@@ -57,7 +57,7 @@ def check_pixel_range(
 
 
 def _drop_markers(levels: list[float]) -> PixelRange:
-    """Return the ends of sorted, distinct values, without a single value that lies far from all others."""
+    """Return the minimum and maximum of sorted distinct values, ignoring an outlier such as a no-data marker."""
     if len(levels) < MIN_LEVELS:
         return levels[0], levels[-1]
     reach = MARKER_GAP * (levels[-2] - levels[1])

@@ -284,7 +284,7 @@ class Feature(ABC):
 
 @dataclass(frozen=True, eq=False)
 class UnusedCompanion(Feature):
-    """A column without a network input: a companion that the training rows gave no reason to use, or a `ChatPart`."""
+    """A feature without a network input: a companion column that training found no use for, or a `ChatPart`."""
 
     @property
     def input_spec(self) -> Input:

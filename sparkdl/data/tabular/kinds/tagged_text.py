@@ -94,7 +94,7 @@ class TaggedText(Text):
 
 
 class _TaggedTextEncoder(PretrainedFeatureEncoder):
-    """Produces the input of `nn.WordEncoder`, which is the stored value."""
+    """Passes the stored value of a `TaggedText` column to `nn.WordEncoder` as its input."""
 
     @property
     def input_spec(self) -> Input:
