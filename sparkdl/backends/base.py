@@ -209,7 +209,7 @@ class SchedulerClient(Protocol):
         """Return how many tasks of the application hold a slot."""
 
     def request_slots(self, count: int) -> bool:
-        """Ask for `count` task slots in all under dynamic allocation, and return whether that worked. 0 withdraws."""
+        """Request a total of `count` task slots under dynamic allocation, and return success. 0 ends the request."""
 
 
 class WorkerStart(NamedTuple):
@@ -353,7 +353,7 @@ def get_job_error(handle: LaunchHandle) -> Exception | None:
 
 
 def choose_wait_s(network: TransportOptions, can_do_without: bool) -> float:
-    """Return how long to wait for the next executor: the user's timeout, whose default is shorter for a spare one."""
+    """Return the seconds to wait for the next executor. The default timeout is shorter if the fit can do without it."""
     is_default = network.start_timeout_s == TransportOptions.start_timeout_s
     return ARRIVAL_S if is_default and can_do_without else network.start_timeout_s
 
@@ -365,7 +365,7 @@ def wait_for_slots(backend: Backend, workers: int, timeout_s: float) -> TaskSlot
 
 
 def record_wait(backend: Backend, slots: int, seconds: float) -> None:
-    """Record that the cluster has stayed at `slots` for `seconds` although more were requested."""
+    """Tell the backend that the cluster has stayed at `slots` for `seconds`, although more were requested."""
     if (record := getattr(backend, "record_wait", None)) is not None:
         record(slots, seconds)
 
@@ -383,6 +383,6 @@ def count_hosts(backend: Backend) -> int:
 
 
 def find_hidden_memory_limit(backend: Backend) -> int | None:
-    """Return the bytes beyond which a task is killed, if no cgroup or ulimit tells the task, as on YARN."""
+    """Return a task's memory limit in bytes if no cgroup or ulimit reveals that limit, as on YARN, or else None."""
     limit: int | None = getattr(backend, "hidden_memory_limit", None)
     return limit

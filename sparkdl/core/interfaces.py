@@ -1,4 +1,4 @@
-"""What the algorithms need: a worker's gradient, an update, a broadcast, a tree sum, and messages between workers.
+"""The algorithms' arguments: a worker's gradient, an update, a broadcast, a tree sum, and messages between workers.
 
 Weights and gradients are flat vectors. A gradient is a sum over rows that carries its row count, so adding two
 gradients needs no weights. The update divides the sum once. A worker's index, from 0 to `size` - 1, is its `rank`.

@@ -21,7 +21,7 @@ MIN_LOG_RATIO = 5.0  # of the likelihoods
 
 @dataclass
 class RawInputCheck:
-    """Warns once if the inputs resemble features with this mean and standard deviation more than standardized ones."""
+    """Warns once if a network's inputs look like raw features with `mean` and `std`, instead of standardized ones."""
 
     mean: Array
     std: Array
@@ -53,7 +53,7 @@ class RawInputCheck:
 
 
 def _is_called_by_package() -> bool:
-    """Return whether sparkdl runs the model. Its inputs are standardized, but may have drifted."""
+    """Return whether the model's caller is sparkdl itself, whose inputs are always standardized."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_globals.get("__name__") in (__name__, "sparkdl.nn.model"):
         frame = frame.f_back

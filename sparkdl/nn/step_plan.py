@@ -31,12 +31,12 @@ class StepPlan:
         self._is_replayed = False
 
     def serves(self, layout: _Layout, params: Array, grad: Array | None = None) -> bool:
-        """Return whether the plan was made for these very objects. A forward pass has no `grad`."""
+        """Return whether the plan was built for these same objects, by identity. A forward pass omits `grad`."""
         own_layout, own_params, own_grad = self._sources
         return layout is own_layout and params is own_params and (grad is None or grad is own_grad)
 
     def try_reuse(self, layout: _Layout, params: Array, grad: Array) -> bool:
-        """Return whether the plan serves another step. If so, start to keep memoized values."""
+        """Return whether the plan fits this layout and these vectors. The first reuse enables memoization."""
         if not self.serves(layout, params, grad):
             return False
         if not self._is_replayed:

@@ -29,7 +29,7 @@ class ReducerSteps(WorkerSteps):
 
 
 class CoreSteps(WorkerSteps):
-    """Base class of trainers that pass their functions to a step of the core, and report where its time went."""
+    """Base class of trainers that run a `step` function of `sparkdl.core`, and record the time of its phases."""
 
     _sums: StepVector  # the buffer of dense gradients
     _changed_rows: Array | None = None  # for `StepResult.changed`
@@ -37,7 +37,7 @@ class CoreSteps(WorkerSteps):
 
     @abstractmethod
     def _run_step(self, epoch: int, index: int) -> StepStats:
-        """Call the core's step."""
+        """Run one minibatch through the strategy's `step` function in `sparkdl.core`."""
 
     def step(self, epoch: int, index: int) -> StepResult:
         started = time.perf_counter()
@@ -49,14 +49,14 @@ class CoreSteps(WorkerSteps):
         return StepResult(stats, self._part.metrics, self._part.profile, changed=self._changed_rows)
 
     def _compute_gradient(self, exchange: EmbeddingExchange | None, epoch: int, index: int) -> StepGradient:
-        """Return this rank's gradient, which is dense without an exchange."""
+        """Compute this rank's gradient, which is sparse in the embedding tables if `exchange` is given."""
         compute = self.context.worker.compute_step_gradient
         sums = self._sums if exchange is None else None
         self._part, gradient, self._pull_s = compute(exchange, self.context.run.params, epoch, index, sums)
         return gradient
 
     def _sum_gradients(self, reduce: Callable[[StepGradient], StepGradient], own: StepGradient) -> StepGradient:
-        """Sum the gradients of all ranks with `reduce`, together with the requests to stop."""
+        """Sum the gradients and the stop requests of all ranks with `reduce`."""
         own.sums.request_stop(self.context.stop_request is not None)
         total = self._communicate(reduce, own)
         self._exposed_s += self._pull_s

@@ -1,4 +1,4 @@
-"""What model averaging and gossip share: the use of their policy, and the step of one replica of the model.
+"""Shared code of model averaging and gossip: applying their policy, and the local step of one model replica.
 
 Their quantizers keep no state, so a message may cover any embedding rows. Model averaging updates the moving average of
 the weights once per round. In gossip, each rank tracks its own, and their mean is that of the mean model.

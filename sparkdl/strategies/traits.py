@@ -16,10 +16,10 @@ class StrategyTraits(NamedTuple):
     """The value of a strategy's `traits` hook. The defaults describe a custom strategy, which needs no such hook.
 
     Attributes:
-        is_automatic: Whether it leaves the choice of the strategy to sparkdl.
-        is_full_batch: Whether a step covers all rows. It then takes no optimizer, batch size or dropout.
+        is_automatic: Whether this is a placeholder for a strategy that sparkdl chooses.
+        is_full_batch: Whether a step covers all rows, which rules out an optimizer, a batch size and dropout.
         is_resizable: Whether the planner may choose the worker count.
-        suits_large_batches: Whether it is the exact, replicated data parallelism that large batches are tuned for.
+        suits_large_batches: Whether the strategy is exact, replicated data parallelism, as large batches assume.
         has_local_updates: Whether an update can come from the rows of only some workers, whose shards must then be
             random samples.
         exchange: Whether the workers combine their results among themselves or on the driver at every step, or rarely.

@@ -8,11 +8,11 @@ from sparkdl.data import Placement
 
 
 class Growth(Protocol):
-    """Follows a fit, and decides at the end of each epoch whether it continues on more workers."""
+    """Tracks a fit's progress, and decides after each epoch whether to continue on more workers."""
 
     @property
     def is_possible(self) -> bool:
-        """Whether the fit can get executors later and take them, so that it need not wait long for any."""
+        """Whether the fit can add executors that arrive later, and so need not wait long for them at the start."""
 
     @property
     def is_due(self) -> bool:
@@ -22,10 +22,10 @@ class Growth(Protocol):
         """Return the strategy to continue with, and the assignment of the rows of `shards` to more workers."""
 
     def record_launch(self, strategy: Any, workers: int) -> None:
-        """Record that a strategy starts this many workers."""
+        """Record that `strategy` is launching `workers` workers."""
 
     def record_step(self) -> None:
         """Record that the training state has advanced by a step."""
 
     def record_epoch(self) -> None:
-        """Record that the history has another epoch."""
+        """Record that an epoch has finished and was added to the history."""

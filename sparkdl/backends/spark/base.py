@@ -164,7 +164,7 @@ class BaseSparkBackend(ABC):
         return slots
 
     def record_wait(self, slots: int, seconds: float) -> None:
-        """Record that the application has stayed at `slots` for `seconds`, so that none of its sessions waits again."""
+        """Record a wait of `seconds` at `slots` task slots, so that no session of the application repeats the wait."""
         _settled[self._application] = (slots, seconds)
 
     @cached_property
@@ -185,7 +185,10 @@ class BaseSparkBackend(ABC):
 
     @contextmanager
     def retain(self, value: Any) -> Iterator[None]:
-        """Send each large array of an immutable value at most once, whatever this thread shares in the context."""
+        """Open a context in which this thread's `share` calls send each large array of `value` at most once.
+
+        The arrays must not change while the context is open.
+        """
         scopes = self._retained[threading.get_ident()]
         with ExitStack() as stack:
             scopes.append(RetainedArrays(value, lambda arrays: stack.enter_context(self._broadcast(arrays))))

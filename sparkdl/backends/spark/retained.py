@@ -1,6 +1,6 @@
 """Arrays that stay on the executors, so that later shared values refer to them instead of sending them again.
 
-An array is recognized by its memory, whichever object holds it: a model, its copy without the head, or its int8 form.
+An array is identified by its address and size, so a model, its headless copy and its int8 form share one broadcast.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Share = Callable[[Any], BroadcastRef[Any]]
 
 
 class RetainedArrays:
-    """The large arrays of an immutable value. `share` sends each of them when a shared value first holds it."""
+    """The large arrays of an immutable value. Each is broadcast once, when a shared value first contains it."""
 
     def __init__(self, value: Any, share: Share) -> None:
         self.unsent = {_identify(array): array for array in _split(value)[1:]}
@@ -29,14 +29,14 @@ class RetainedArrays:
         self._share = share
 
     def send(self, parts: Sequence[Array]) -> None:
-        """Broadcast those of the parts that belong to the value and have not been sent."""
+        """Broadcast the retained arrays among `parts` that have not been sent yet."""
         if arrays := [self.unsent.pop(key) for key in map(_identify, parts) if key in self.unsent]:
             self.sent.append((self._share(arrays), arrays))
 
 
 @dataclass
 class _Remainder:
-    """A pickle and its buffers. A retained buffer is given as the number of its broadcast and its position there."""
+    """A pickle and its buffers, in which each retained buffer is replaced by (broadcast index, array index)."""
 
     parts: list[Array | tuple[int, int]]
     key: uuid.UUID = field(default_factory=uuid.uuid4)  # over Spark Connect, workers cache small values by content
@@ -64,7 +64,7 @@ class _JoinedValue:
 
 
 def share_remainder(value: Any, scopes: Sequence[RetainedArrays], share: Share) -> BroadcastRef[Any]:
-    """Broadcast a value without its retained arrays. An array in several scopes belongs to the first."""
+    """Broadcast a value with references in place of its retained arrays. The first scope with an array sends it."""
     parts = _split(value)
     missing = {_identify(part): part for part in parts}
     places: dict[tuple[int, int], tuple[int, int]] = {}

@@ -1,4 +1,4 @@
-"""The messages of `core.gossip.mix`: several vectors in one, which may be rounded or limited to some rows."""
+"""Message packing for `core.gossip.mix`: vectors are concatenated, and may be in bfloat16 or limited to some rows."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Mixer:
         return self.vectors if selection is None else [selection.gather_from_full_vector(vec) for vec in self.vectors]
 
     def _gather(self, selection: Selection | None) -> tuple[Array, Array]:
-        """Return the concatenated parts of the vectors, and the message that holds them."""
+        """Concatenate the selected parts of the vectors. Return the exact values and the possibly rounded message."""
         values = np.concatenate(self._select(selection))
         return values, pack_bfloat16(values) if self.is_rounded else values
 

@@ -1,4 +1,4 @@
-"""The phases of `core.ring_allreduce` as collectives of their own, and a pipelined variant of the ring."""
+"""The phases of `core.ring_allreduce` as standalone collectives, and a pipelined variant of the ring."""
 
 from __future__ import annotations
 

@@ -255,7 +255,7 @@ class _StackedRNNCache(NamedTuple):
 
 
 class _PackedCache(NamedTuple):
-    """Values saved after running the unmasked steps first: their `order` (N, T) and each row's number of them."""
+    """The cache of a forward pass with the padding moved to the end: the step `order` (N, T) and `lengths` (N,)."""
 
     inner: Any
     order: Array
@@ -382,7 +382,7 @@ class _Recurrent(Layer):
         return d.transpose(1, 0, 2)
 
     def _forward_packed(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _PackedCache]:
-        """Move the padding to the end and return the state before it, since the fastest kernels take no mask."""
+        """Move the padding to the end and return each row's last unpadded state, since fast kernels take no mask."""
         keep = x.any(axis=2)
         order = np.argsort(~keep, axis=1, kind="stable")
         lengths = keep.sum(axis=1)

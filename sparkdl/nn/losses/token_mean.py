@@ -1,4 +1,4 @@
-"""The loss of a language model."""
+"""The token-averaged cross-entropy loss of language models."""
 
 from __future__ import annotations
 

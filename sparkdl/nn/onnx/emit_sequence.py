@@ -41,7 +41,7 @@ def emit_masking(writer: GraphWriter, x: ExportedTensor, keep: ExportedTensor | 
 
 
 def _emit_nonzero_mask(writer: GraphWriter, x: ExportedTensor, is_cumulative: bool) -> ExportedTensor:
-    """Emit a mask (N, T, 1) of the steps that are not all zero, or if `is_cumulative` of all from the first such."""
+    """Emit a mask (N, T, 1) of the nonzero steps. With `is_cumulative`, it is 1 from the first nonzero step on."""
     sizes = writer.add_node(
         "ReduceL1", [writer.restore_axis_order(x).name, writer.add_int_constant(2)], (x.shape[0], 1)
     )

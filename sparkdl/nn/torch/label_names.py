@@ -1,4 +1,4 @@
-"""The names that the configuration of a transformers module gives to its outputs."""
+"""Reading and writing the class names (`id2label`) in the configuration of a transformers module."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 
 
 def read_label_names(module: Any) -> tuple[str, ...]:
-    """Return the name of each output, or () unless they are distinct and more than placeholders such as LABEL_0."""
+    """Return a module's class names, or () if they are absent, duplicated or placeholders such as LABEL_0."""
     config = getattr(module, "config", None)
     inverse = {index: name for name, index in (getattr(config, "label2id", None) or {}).items()}
     for by_index in (getattr(config, "id2label", None) or {}, inverse):
@@ -24,7 +24,7 @@ def read_label_names(module: Any) -> tuple[str, ...]:
 
 
 def write_label_names(module: Any, names: Sequence[Any]) -> None:
-    """Put the names into the module's configuration, in place, if they are one string per output."""
+    """Set `id2label` and `label2id` in a module's configuration, in place, if `names` has one string per output."""
     count = len(getattr(getattr(module, "config", None), "id2label", None) or ())
     if len(names) != count or set(map(type, names)) != {str}:
         return

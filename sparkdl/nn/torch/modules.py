@@ -38,11 +38,11 @@ MAX_ROWS = 24
 
 
 class ImportedModule:
-    """A module with its import.
+    """A PyTorch module together with the operator graph that was imported from it.
 
     Attributes:
         graph: The network.
-        outputs: What the module returns, with tensors that hold no data.
+        outputs: The structure of the module's return value, with tensors that hold no data.
         own_loss: The graph of the loss that the module computes from the labels, if it does.
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).

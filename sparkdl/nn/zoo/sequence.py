@@ -93,7 +93,7 @@ def transformer_classifier(
 
 
 def trim_padding(net: Layer) -> Layer:
-    """Let a sequence network of the zoo skip the padding that it masks. Return any other layer unchanged."""
+    """Return a zoo sequence network with `trim` set, so that it skips masked padding. Keep other layers unchanged."""
     if not isinstance(net, Sequential) or all(getattr(layer, "mask_value", None) is None for layer in net.layers):
         return net
     first = net.layers[0]
@@ -102,7 +102,7 @@ def trim_padding(net: Layer) -> Layer:
 
 
 def keep_steps(net: Layer) -> Layer:
-    """Make a sequence network of the zoo classify every step instead of the whole sequence."""
+    """Return a copy of a zoo sequence network that classifies every step instead of the whole sequence."""
     assert isinstance(net, Sequential)
     layers = [replace(layer, return_sequences=True) if isinstance(layer, LSTM) else layer for layer in net.layers]
     return Sequential([layer for layer in layers if not isinstance(layer, GlobalAvgPool)])

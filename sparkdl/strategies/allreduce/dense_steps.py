@@ -1,4 +1,4 @@
-"""The ways to sum dense gradients: in buckets, compressed, or scattered over the shards of the optimizer."""
+"""Trainers that sum dense gradients: in buckets, compressed, or scattered over the shards of the optimizer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The metric of a language model."""
+"""The perplexity metric of language models."""
 
 from __future__ import annotations
 

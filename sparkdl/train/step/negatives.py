@@ -27,12 +27,12 @@ from sparkdl.train.step.hooks import Minibatch
 
 
 class NegativeExchange(NamedTuple):
-    """How a worker reaches the texts of the others. By default, it compares only its own rows.
+    """The collectives by which workers share in-batch negatives. The defaults compare only a worker's own rows.
 
     Attributes:
-        rank: This worker's position among those that share their texts.
-        allgather: Returns the vectors of all those workers, which may differ in length.
-        allreduce: Sums a vector over them, in place.
+        rank: This worker's rank in the group that shares negatives.
+        allgather: Returns the vectors of all workers in the group, which may differ in length.
+        allreduce: Sums a vector over the group, in place.
         dz: The gradient (N, K, D) of this worker's embeddings, if the driver has compared the rows.
     """
 
@@ -77,7 +77,7 @@ class NegativeExchange(NamedTuple):
 
 
 def embed_rows(model: Model, params: Array, batches: Sequence[Minibatch], ctx: Ctx) -> Array:
-    """Return the records of the rows, without keeping activations."""
+    """Embed the minibatches without keeping activations. Return records of embeddings, text IDs and weights."""
     ctx = ctx._replace(keep=False)
     parts = [_pack_rows(model.forward(params, x, _seed_pass(ctx))[0], y, w) for x, y, w, _ in batches if len(x)]
     return np.concatenate(parts) if parts else _pack_rows(np.empty((0, *model.out_shape), params.dtype), 0, None)
@@ -95,9 +95,9 @@ def compare_rows(metrics: MetricSet, rows: Array, own: slice = slice(None)) -> t
 
 
 def evaluate_whole_groups(task: FitSpec, reader: ShardReader, params: Array) -> tuple[Array, Array]:
-    """Return the metric sums of the validation groups within a shard, and the records of its other rows.
+    """Evaluate a shard's complete validation groups. Return their metric sums, and the leftover rows' embeddings.
 
-    A group is a run of consecutive rows of the whole dataset, so the other rows of all shards form groups again.
+    A group is `GROUP_SIZE` consecutive rows of the whole dataset, so the leftovers of all shards form groups again.
     """
     head = -sum(task.info.valid_counts[: reader.handle.part]) % GROUP_SIZE
     sums = task.metrics.create_accumulator()
@@ -112,7 +112,7 @@ def evaluate_whole_groups(task: FitSpec, reader: ShardReader, params: Array) -> 
 
 
 def evaluate_groups(metrics: MetricSet, rows: Array) -> Array:
-    """Return the metric sums of records, which are compared in consecutive groups."""
+    """Return the contrastive metric sums of embedded rows, compared in consecutive groups of `GROUP_SIZE`."""
     groups = np.split(rows, range(GROUP_SIZE, len(rows), GROUP_SIZE))
     return np.asarray(sum(compare_rows(metrics, group)[1] for group in groups))
 

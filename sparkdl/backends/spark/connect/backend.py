@@ -165,7 +165,7 @@ class ConnectBackend(BaseSparkBackend):
         return estimate_task_capacity(tasks, get_setting, self.count_resource_slots())._replace(unreached=unreached)
 
     def poll_slot_count(self) -> int | None:
-        """Return the task slots if they follow from the cores. A job could not start while the workers are running."""
+        """Derive the task slots from the core count, or return None. Runs no job, since workers may hold all slots."""
         with suppress(*SPARK_ENDED):
             return self._derive_slots(read_default_parallelism(self._spark))
         return None
@@ -180,7 +180,7 @@ class ConnectBackend(BaseSparkBackend):
         return math.inf
 
     def _derive_slots(self, parallelism: int) -> int | None:
-        """Return the task slots, or None if the server's default parallelism does not tell them."""
+        """Derive the task slots from the server's default parallelism, or return None if that value is unreliable."""
         get_setting = partial(read_setting, self._spark)
         master = get_setting("spark.master")
         if threads := re.match(r"local\[(\d+)", master):
