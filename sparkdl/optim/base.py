@@ -4,24 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol
 
 from sparkdl._typing import Array
+from sparkdl._typing import Segment as Segment
 
 State = dict[str, Array]
-
-
-class Segment(Protocol):
-    """The name, index range and shape of one parameter tensor within the flat parameter vector."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def start(self) -> int: ...
-    @property
-    def stop(self) -> int: ...
-    @property
-    def shape(self) -> tuple[int, ...]: ...
 
 
 class Optimizer(ABC):

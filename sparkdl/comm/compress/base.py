@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, Literal, Protocol
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
+from sparkdl._typing import Segment as Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_fields
@@ -17,19 +18,6 @@ from sparkdl.fields import check_fields
 Route = Literal["dense", "reduce", "gather", "two_phase"]
 SumRanks = Callable[[Array], None]
 """A function that sums a vector over all ranks, in place."""
-
-
-class Segment(Protocol):
-    """The name, index range and shape of one parameter tensor within the flat gradient vector."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def start(self) -> int: ...
-    @property
-    def stop(self) -> int: ...
-    @property
-    def shape(self) -> tuple[int, ...]: ...
 
 
 class Compressor(ABC):
