@@ -110,6 +110,12 @@ SHARD_OPTIMIZER = _make_boolean_option("shard_optimizer")
 SHARD_TABLES = _make_boolean_option("shard_tables")
 _REDUNDANT = _make_boolean_option("redundant")
 _ELASTIC = _make_boolean_option("elastic")
+_PUSH_SUM = _make_boolean_option("push_sum")
+_ASYNCHRONOUS = _make_boolean_option("asynchronous")
+_SYNC_BATCH_NORM = _make_boolean_option("sync_batch_norm")
+_BACKUP = _make_boolean_option("backup")
+_REPLICATE = _make_boolean_option("replicate")
+_UPDATE_ON_WORKERS = _make_choice_option("update_on", "workers")
 _ON_DRIVER = Option("redundant or elastic", lambda s: s.strategy.redundant or s.strategy.elastic)
 _NOT_BSP = Option('a consistency other than "bsp"', lambda s: not s.strategy.is_bulk_synchronous)
 
@@ -127,19 +133,14 @@ CONFLICTS = (
     Conflict(
         "AllReduce",
         VIRTUAL,
-        (BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES, _make_boolean_option("sync_batch_norm"), COMPRESSOR),
+        (BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES, _SYNC_BATCH_NORM, COMPRESSOR),
         "virtual workers need one exact reduction in a fixed order",
     ),
     Conflict("AllReduce", SHARD_OPTIMIZER, (COMPRESSOR, SHARD_TABLES, SPARSE), "it reduce-scatters a dense gradient"),
     Conflict("AllReduce", SHARD_OPTIMIZER, (_EMA,), "the average includes buffers, which belong to no shard"),
     Conflict("AllReduce", SHARD_TABLES, (COMPRESSOR, LAYERWISE, DENSE), "workers exchange and update single rows"),
     Conflict("AllReduce", COMPRESSOR, (SPARSE,), _WHOLE_VECTOR),
-    Conflict(
-        "AllReduce",
-        _make_boolean_option("sync_batch_norm"),
-        (_MICROBATCH,),
-        "the workers may run different numbers of forward passes",
-    ),
+    Conflict("AllReduce", _SYNC_BATCH_NORM, (_MICROBATCH,), "the workers may run different numbers of forward passes"),
     Conflict("ModelAveraging", None, (VIRTUAL,), _PER_WORKER),
     Conflict(
         "ModelAveraging",
@@ -148,29 +149,24 @@ CONFLICTS = (
             Option('optimizer_state="keep"', lambda s: apply_default(s.strategy.optimizer_state, "average") == "keep"),
             _make_choice_option("statistics", "keep"),
             _make_choice_option("replicas", "hosts"),
-            _make_boolean_option("elastic"),
+            _ELASTIC,
             COMPRESSOR,
             _BITS,
         ),
         "workers keep no state between rounds, and have no connections",
     ),
-    Conflict("ModelAveraging", _BITS, (_make_boolean_option("elastic"), COMPRESSOR), _OWN_MESSAGES),
-    Conflict(
-        "ModelAveraging",
-        SPARSE,
-        (_make_boolean_option("elastic"), _make_boolean_option("start_step"), COMPRESSOR),
-        _WHOLE_VECTOR,
-    ),
+    Conflict("ModelAveraging", _BITS, (_ELASTIC, COMPRESSOR), _OWN_MESSAGES),
+    Conflict("ModelAveraging", SPARSE, (_ELASTIC, _make_boolean_option("start_step"), COMPRESSOR), _WHOLE_VECTOR),
     Conflict("Gossip", None, (VIRTUAL,), _PER_WORKER),
-    Conflict("Gossip", _BITS, (_make_boolean_option("push_sum"), COMPRESSOR), _OWN_MESSAGES),
-    Conflict("Gossip", SPARSE, (_make_boolean_option("push_sum"), COMPRESSOR), _WHOLE_VECTOR),
+    Conflict("Gossip", _BITS, (_PUSH_SUM, COMPRESSOR), _OWN_MESSAGES),
+    Conflict("Gossip", SPARSE, (_PUSH_SUM, COMPRESSOR), _WHOLE_VECTOR),
     Conflict(
         "Gossip",
-        _make_boolean_option("asynchronous"),
+        _ASYNCHRONOUS,
         (
             Option("topology", lambda s: s.strategy.topology != OnePeerExponential()),
             _make_choice_option("order", "combine_then_adapt"),
-            _make_boolean_option("push_sum"),
+            _PUSH_SUM,
             COMPRESSOR,
         ),
         "random pairs of workers average their weights equally",
@@ -178,10 +174,7 @@ CONFLICTS = (
     Conflict(
         "Gossip",
         COMPRESSOR,
-        (
-            _make_boolean_option("push_sum"),
-            Option("a time-varying topology (the default)", lambda s: not s.strategy.topology.static),
-        ),
+        (_PUSH_SUM, Option("a time-varying topology (the default)", lambda s: not s.strategy.topology.static)),
         "compression needs a fixed, balanced topology (exponential, ring, torus, star or full)",
     ),
     Conflict("Hogwild", None, (VIRTUAL,), _PER_WORKER),
@@ -192,7 +185,7 @@ CONFLICTS = (
     Conflict(
         "ParameterServer",
         _REDUNDANT,
-        (_NOT_BSP, _make_boolean_option("backup"), _make_boolean_option("trace")),
+        (_NOT_BSP, _BACKUP, _make_boolean_option("trace")),
         "every update is the exact sum of all shares of one minibatch",
     ),
     Conflict(
@@ -205,21 +198,16 @@ CONFLICTS = (
     Conflict(
         "ParameterServer",
         _ON_DRIVER,
-        (_make_count_option("servers"), _make_boolean_option("dedicated"), _make_boolean_option("replicate")),
+        (_make_count_option("servers"), _make_boolean_option("dedicated"), _REPLICATE),
         "the driver is the only server",
     ),
     Conflict(
         "ParameterServer",
         _ON_DRIVER,
-        (
-            _make_choice_option("update_on", "workers"),
-            COMPRESSOR,
-            _make_count_option("group"),
-            _make_count_option("min_workers"),
-        ),
+        (_UPDATE_ON_WORKERS, COMPRESSOR, _make_count_option("group"), _make_count_option("min_workers")),
         "any worker may be replaced at any time, so none keeps state or waits for another",
     ),
-    Conflict("ParameterServer", SPARSE, (COMPRESSOR, _make_boolean_option("replicate")), _WHOLE_VECTOR),
+    Conflict("ParameterServer", SPARSE, (COMPRESSOR, _REPLICATE), _WHOLE_VECTOR),
     Conflict("ParameterServer", SPARSE, (_MUON,), f"the servers split every parameter by rows, but {_WHOLE_MATRIX}"),
     Conflict(
         "ParameterServer",
@@ -229,8 +217,8 @@ CONFLICTS = (
     ),
     Conflict(
         "ParameterServer",
-        _make_boolean_option("backup"),
-        (_NOT_BSP, _make_choice_option("update_on", "workers")),
+        _BACKUP,
+        (_NOT_BSP, _UPDATE_ON_WORKERS),
         "backup workers drop the slowest gradients of a synchronous update on the servers",
     ),
     Conflict("ModelParallel", None, (VIRTUAL,), _PER_WORKER),
@@ -255,7 +243,7 @@ CONFLICTS = (
     ),
     Conflict(
         "ModelParallel",
-        _make_boolean_option("asynchronous"),
+        _ASYNCHRONOUS,
         (_make_choice_option("schedule", "gpipe"), _make_count_option("chunks")),
         "an asynchronous pipeline always uses the non-interleaved 1F1B schedule",
     ),
@@ -270,7 +258,7 @@ CONFLICTS = (
     Conflict(
         "DistBelief",
         None,
-        (_make_boolean_option("asynchronous"), BUCKETS, COMPRESSOR),
+        (_ASYNCHRONOUS, BUCKETS, COMPRESSOR),
         "each replica pushes one plain gradient after its pipeline has drained",
     ),
     Conflict("MultiSite", None, (VIRTUAL,), _PER_WORKER),
