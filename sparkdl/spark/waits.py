@@ -11,6 +11,7 @@ import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
 from pyspark.sql import SparkSession
@@ -40,6 +41,7 @@ class WatchedJobs(Protocol):
     def cancel(self) -> None: ...
 
 
+@dataclass(eq=False)
 class WaitMonitor:
     """A context that warns while the tracked jobs make no progress, and cancels them if they cannot start.
 
@@ -56,20 +58,14 @@ class WaitMonitor:
         TrainingError: On exit, if the monitor has cancelled the jobs. On entry, if the operation has been aborted.
     """
 
-    def __init__(
-        self,
-        jobs: WatchedJobs,
-        purpose: str,
-        *,
-        advice: str = "",
-        long_tasks: bool = False,
-        limit_s: float | None = None,
-    ) -> None:
-        self._jobs = jobs
-        self._purpose = purpose
-        self._advice = advice
-        self._long_tasks = long_tasks
-        self._limit_s = limit_s
+    jobs: WatchedJobs
+    purpose: str
+    _: KW_ONLY
+    advice: str = ""
+    long_tasks: bool = False
+    limit_s: float | None = None
+
+    def __post_init__(self) -> None:
         self._number = next(_serial_numbers)
         self._stopped = threading.Event()
         self._failure: str | None = None
@@ -97,11 +93,11 @@ class WaitMonitor:
         _queued.discard(self._number)
 
     def _poll(self) -> None:
-        activity = self._jobs.poll_activity()
+        activity = self.jobs.poll_activity()
         self._stalled = self._stalled + 1 if activity == self._activity else 1
         self._activity = activity
         is_queued = activity is not None and activity.running_tasks <= 0
-        self._starved = self._starved + 1 if is_queued and not self._jobs.has_executors() else 0
+        self._starved = self._starved + 1 if is_queued and not self.jobs.has_executors() else 0
         stalled_s = self._stalled * POLL_S
         # Registering early lets the inner of two nested monitors, which knows more, give the first warning.
         if is_queued and stalled_s >= NOTICE_S / 2:
@@ -111,27 +107,27 @@ class WaitMonitor:
         if is_queued:
             self._warn_of_queue(self._stalled)
             self._cancel_if_hopeless(stalled_s, self._starved * POLL_S)
-        elif not self._long_tasks and _is_due(self._stalled, SLOW_S, SLOW_S):
+        elif not self.long_tasks and _is_due(self._stalled, SLOW_S, SLOW_S):
             log.warning(
                 "waiting for Spark to %s: no task has ended for %.0f s. If the data is not that large, look for a "
                 "stuck task or data source in the Spark UI.",
-                self._purpose,
+                self.purpose,
                 stalled_s,
             )
 
     def _warn_of_queue(self, polls: int) -> None:
         if _is_due(polls, NOTICE_S, REPEAT_S) and self._number == max(_queued):
-            cause = f"{self._jobs.explain_wait()} {self._advice}".rstrip()
-            log.warning("waiting for Spark to %s: no task has run for %.0f s. %s", self._purpose, polls * POLL_S, cause)
+            cause = f"{self.jobs.explain_wait()} {self.advice}".rstrip()
+            log.warning("waiting for Spark to %s: no task has run for %.0f s. %s", self.purpose, polls * POLL_S, cause)
 
     def _cancel_if_hopeless(self, queued_s: float, starved_s: float) -> None:
         if starved_s >= NO_EXECUTORS_S:
             self._failure = f"The cluster granted no executor for {NO_EXECUTORS_S} s. {spark_jobs.EXECUTOR_ADVICE}"
-        elif self._limit_s is not None and queued_s >= self._limit_s:
-            self._failure = f"Spark started no task to {self._purpose} within {self._limit_s:g} s."
+        elif self.limit_s is not None and queued_s >= self.limit_s:
+            self._failure = f"Spark started no task to {self.purpose} within {self.limit_s:g} s."
         else:
             return
-        self._jobs.cancel()
+        self.jobs.cancel()
 
 
 def _is_due(polls: int, first_s: float, repeat_s: float) -> bool:
