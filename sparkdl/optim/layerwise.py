@@ -45,11 +45,8 @@ class LARS(Rule):
         lr, scratch, velocity = float(lr), allocate_scratch(params), state["velocity"]
         for span in iter_tensor_spans(params.size, segments, self.is_exempt_from_decay, self.get_lr_multiplier):
             decay = 0.0 if span.excluded else self.weight_decay
-            ratio = (
-                1.0
-                if span.excluded
-                else self._compute_trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
-            )
+            tensor = slice(span.start, span.stop)
+            ratio = 1.0 if span.excluded else self._compute_trust_ratio(params[tensor], grad[tensor])
             for at in iter_block_slices(span.start, span.stop):
                 w, g, v, s = params[at], grad[at], velocity[at], scratch[: at.stop - at.start]
                 _add_scaled(g, w, decay, s)
@@ -93,11 +90,8 @@ class LAMB(_MomentRule):
                 update_moments(m, v, r, s, self.beta1, self.beta2)
                 compute_adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # overwrites the gradient
                 _add_scaled(r, w, decay, s)
-            ratio = (
-                1.0
-                if span.excluded
-                else _compute_trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
-            )
+            tensor = slice(span.start, span.stop)
+            ratio = 1.0 if span.excluded else _compute_trust_ratio(params[tensor], grad[tensor])
             for at in iter_block_slices(span.start, span.stop):
                 _add_scaled(params[at], grad[at], -lr * span.rate * ratio, scratch[: at.stop - at.start])
 
