@@ -22,7 +22,6 @@ PROMPT_NAMES = ("instruction", "question", "query", "prompt", "problem", "input"
 CONTEXT_NAMES = ("input", "context", "passage")
 SYSTEM_NAMES = ("system", "system_prompt", "system_message")
 HISTORY = "history"
-ANSWER_NAMES = ("output", "response", "answer", "completion", "solution", "target")
 
 
 def is_message(value: object) -> bool:

@@ -106,8 +106,8 @@ def reject_table_files(path: str, table: TableRoot, file_format: str | None) -> 
     log.warning("%s. They are all read, because the format is set to %s. Remove that setting", problem, file_format)
 
 
-def open_table(source: TableSource, version: str | None = None) -> DeltaReader | IcebergReader:
-    """Open one version of a table with deltalake or pyiceberg.
+def open_table(source: TableSource) -> DeltaReader | IcebergReader:
+    """Open a table with deltalake or pyiceberg.
 
     Raises:
         DataError: If the table cannot be read.
@@ -119,7 +119,7 @@ def open_table(source: TableSource, version: str | None = None) -> DeltaReader |
             "Add the connector to the Spark session."
         )
     with reraise_as_data_error(f"Cannot open the {source.format} table {source}"):
-        return (DeltaReader if source.format == "delta" else IcebergReader)(source, version)
+        return (DeltaReader if source.format == "delta" else IcebergReader)(source)
 
 
 def to_plain_type(arrow_type: pa.DataType) -> pa.DataType:
