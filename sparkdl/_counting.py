@@ -1,4 +1,4 @@
-"""The count of rows and the time left during slow passes, such as those through a pretrained encoder."""
+"""Progress reporting (rows done and time left) for slow passes, such as those through a pretrained encoder."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _Tally:
 
 @dataclass(frozen=True)
 class RowCounter:
-    """How far a pass over `total` rows is. Each row adds `per_row` to the `tally`, which may be a Spark accumulator."""
+    """The progress of a pass over `total` rows. Each row adds `per_row` to `tally`, which may be an accumulator."""
 
     title: str
     total: int
@@ -39,7 +39,7 @@ class RowCounter:
     tally: Any = field(default_factory=_Tally)
 
     def describe(self, elapsed_s: float) -> str:
-        """Return the title, the count and the time left. Rows that are read again count from the start."""
+        """Format the title, the row count and the time left. The count restarts on each further pass."""
         if not (done := self.tally.value // self.per_row):
             return f"{self.title} {self.total:,} rows"
         left = -done % self.total
@@ -62,14 +62,14 @@ def use_value(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 
 def add_rows(count: int) -> None:
-    """Add to this thread's counter, if it has one."""
+    """Add `count` to the tally of this thread's row counter, if there is one."""
     if (counter := COUNTER.get()) is not None:
         counter.tally.add(count)
 
 
 @contextmanager
 def show_count(counter: RowCounter, *, uses_stderr: bool = False) -> Iterator[None]:
-    """Make `counter` this thread's counter. While the block runs, log it and show it in the fit's display, if any."""
+    """Install `counter` for this thread, and report its progress to the log and the fit's display during the block."""
     show = DISPLAY.get() or (lambda text: None)
     ended = threading.Event()
     began = time.monotonic()

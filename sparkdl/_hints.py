@@ -1,4 +1,4 @@
-"""Remedies for the keywords and methods that users know from other libraries, such as transformers."""
+"""Error hints for keywords and methods that users know from other libraries, such as transformers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WITHOUT = "the call without it, because"
 
 
 def spell_hints(groups: Mapping[str, str]) -> dict[str, str]:
-    """Give each of the space-separated names in a key that key's hint."""
+    """Expand a mapping whose keys are space-separated names into one hint per name."""
     return {name: hint for names, hint in groups.items() for name in names.split()}
 
 

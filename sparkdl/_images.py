@@ -57,11 +57,11 @@ def open_reduced_image(
     legacy: bool,
     pixel_range: PixelRange | None = None,
 ) -> tuple[Any, Size]:
-    """Decode the first frame of an image file to an upright 8-bit Pillow image with 1, 3, 4 or its own channels.
+    """Decode the first frame of an image file to an upright 8-bit Pillow image, and return it with the file's size.
 
-    Also return the upright (height, width) of the file. `find_scale` maps that size to the share of the resolution that
-    is needed, and JPEG's decoder can skip the rest. `pixel_range` applies to files of more than 8 bits. Without it, the
-    range is guessed from this image alone.
+    The size is the upright (height, width). `channels` is 1, 3, 4, or None to keep the file's channels. `find_scale`
+    maps the size to the fraction of the resolution that is needed, so that JPEG files can be decoded at a reduced size.
+    `pixel_range` scales files of more than 8 bits. Without `pixel_range`, the range is guessed from this image alone.
 
     Raises:
         ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
@@ -82,7 +82,7 @@ def open_reduced_image(
 
 
 def read_deep_pixels(data: bytes) -> Array | None:
-    """Return the values of an image file of more than 8 bits per channel, without alpha. None for any other image."""
+    """Return the pixels of an image file without alpha, or None if the file has at most 8 bits per channel."""
     if SHALLOW_FILE.match(data):
         return None
     with _open_file(data) as file:
@@ -90,7 +90,7 @@ def read_deep_pixels(data: bytes) -> Array | None:
 
 
 def open_mask(data: bytes) -> tuple[Any, bool]:
-    """Decode a file to an upright Pillow image in its own mode. Also return whether its compression is lossy."""
+    """Decode a mask file without converting its mode. Return the upright Pillow image and whether the file is lossy."""
     with _open_file(data) as file:
         file.load()
         is_lossy = file.format in JPEG_FORMATS or (file.format == "WEBP" and b"VP8 " in data[:64])
@@ -99,7 +99,7 @@ def open_mask(data: bytes) -> tuple[Any, bool]:
 
 @contextlib.contextmanager
 def _open_file(data: bytes) -> Iterator[Any]:
-    """Open an image file, and convert the errors of the `with` block to ValueError, except a lack of memory."""
+    """Open an image file with Pillow. Errors in the `with` block become ValueError, except out-of-memory errors."""
     pillow = import_pillow()
     try:
         with pillow.Image.open(io.BytesIO(data)) as file:
@@ -134,7 +134,7 @@ def convert_channels(image: Any, channels: int | None, *, legacy: bool = False) 
 
 
 def encode_png(image: Any) -> Any:
-    """Return an image of Pillow as an upright PNG file, and any other value as it is."""
+    """Encode a Pillow image as an upright PNG file. Return any other value unchanged."""
     if not isinstance(image, import_pillow().Image.Image):
         return image
     file = io.BytesIO()
@@ -174,7 +174,7 @@ def _turn_upright(image: Any, file: Any) -> Any:
 
 
 def _load_deep_pixels(file: Any, data: bytes) -> Array | None:
-    """Decode an open file to values (H, W) or (H, W, 3) if they have more than 8 bits."""
+    """Decode an open image file to pixels (H, W) or (H, W, 3), or return None if it has at most 8 bits per channel."""
     if file.mode.startswith(("I", "F")):
         return np.asarray(file)
     tiles = [_swap_byte_order(tile) for tile in file.tile]
@@ -187,7 +187,7 @@ def _load_deep_pixels(file: Any, data: bytes) -> Array | None:
 
 
 def _swap_byte_order(tile: Any) -> Any:
-    """Change Pillow's instruction to decode 16-bit colors. Return any other as it is."""
+    """Swap the byte order in a Pillow tile descriptor of 16-bit colors. Return any other tile unchanged."""
     raw_mode, *others = tile[3] if isinstance(tile[3], tuple) and tile[3] else (tile[3],)
     if not (match := DEEP_COLORS.fullmatch(str(raw_mode))):
         return tile
@@ -196,7 +196,7 @@ def _swap_byte_order(tile: Any) -> Any:
 
 
 def _to_8_bit(file: Any, legacy: bool, deep: Array | None, pixel_range: PixelRange | None) -> Any:
-    """Reduce an image, whose `deep` pixels may be known, to 8 bits. Pillow would clip at 255 instead of scaling."""
+    """Scale an image to 8 bits, where Pillow would clip at 255. `deep` holds its pixels if they are already decoded."""
     if deep is None and not file.mode.startswith(("I", "F")):
         return file
     values = np.asarray(file) if deep is None else deep
@@ -220,7 +220,7 @@ def _to_8_bit(file: Any, legacy: bool, deep: Array | None, pixel_range: PixelRan
 
 
 def _scale_from_range(values: Array, low: float, high: float) -> Array:
-    """Divide the range into 256 equal levels, and clip the values outside it."""
+    """Quantize the values from `low` to `high` to 256 equal levels, and clip the values outside that range."""
     if not np.isfinite(values).all():
         raise InvalidValueError("pixels must be finite; got NaN or an infinity. Replace them")
     levels = np.subtract(values, low, dtype=np.float64)

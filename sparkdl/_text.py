@@ -108,7 +108,7 @@ def suggest_name(name: str, choices: Collection[str], *, cutoff: float = 0.6) ->
 def build_attribute_error(
     owner: str, name: str, choices: Iterable[str], *, remedy: str | None = None
 ) -> AttributeError:
-    """Build the error for a missing attribute, with its equivalent among the public `choices`, or else the `remedy`."""
+    """Build an AttributeError that suggests the equivalent name among the public `choices`, or else `remedy`."""
     public = (choice for choice in choices if not choice.startswith("_"))
     equivalent = None if name.startswith("_") else find_equivalent(name, public)
     hint = f". Use {equivalent!r}." if equivalent else f". {remedy}." if remedy else ""

@@ -30,7 +30,7 @@ class OverridableDefaultFloat(float):
 
 
 class PretrainedName(str):
-    """The name of a pretrained model, with the `model_type` that a stored copy has. Its files need not exist."""
+    """The name of a pretrained model whose files may be gone, with the `model_type` that a stored model records."""
 
     model_type: str
 

@@ -44,12 +44,12 @@ MAX_RECORD_BYTES = 128 << 20  # one CSV row or JSON value
 
 
 class OutOfMemoryError(SparkdlError, MemoryError):
-    """An allocation has failed. This is no ValueError, so it never makes a row invalid."""
+    """A memory allocation has failed. It is not a ValueError, so it is never mistaken for an invalid row."""
 
 
 @contextmanager
 def explain_memory_error(action: str) -> Iterator[None]:
-    """Give a MemoryError of the `with` block, which often has no text, a message that names the `action`."""
+    """Convert a MemoryError in the `with` block to an OutOfMemoryError whose message names `action`."""
     try:
         yield
     except MemoryError as error:

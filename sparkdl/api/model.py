@@ -698,10 +698,11 @@ class TrainedModel:
         """Choose how a language model generates its answers. An omitted argument keeps its value.
 
         Args:
-            max_new_tokens: Most tokens of an answer, at first 256. A warning counts the answers that are cut.
-            temperature: At first 0, which takes the likeliest token. A positive value divides the logits, and draws
-                among the 50 likeliest tokens.
-            seed: Seed of those draws. A prompt gets the same answer in every call. Copies of a prompt get different
+            max_new_tokens: Maximum length of an answer in tokens, initially 256. A warning counts the truncated
+                answers.
+            temperature: Initially 0, which means greedy decoding. A positive value divides the logits, and samples from
+                the 50 most likely tokens.
+            seed: Seed for sampling. A prompt gets the same answer in every call. Duplicate prompts get different
                 answers only within one batch of rows, which on Spark ends with the partition.
 
         Returns:

@@ -254,7 +254,7 @@ class _SparkSource:
         return count_rows(self.rows)
 
     def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
-        """Return a counter of the training and validation rows, each of which passes through several `encoders`."""
+        """Create a progress counter for embedding the training and validation rows."""
         from sparkdl.data.spark.sampling import count_rows
         from sparkdl.spark.jobs import is_connect_session
 
@@ -476,7 +476,7 @@ def _measure_lists(batch: pa.RecordBatch, name: str) -> pa.Array:
 
 
 def get_file_formats(rows: Any) -> Mapping[str, str]:
-    """Return the value format of each column in the order of the file, if the rows come from text files."""
+    """Return the detected value format of each column in file order, or {} unless the rows come from text files."""
     if is_spark_frame(rows):
         from sparkdl.data.spark.files import get_saved_reader_settings
 

@@ -51,7 +51,7 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
 
 
 def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None, bool]]:
-    """List each name, revision and whether it is the network, without the configuration's code, which may be absent."""
+    """List a job's pretrained models as (name, revision, is_network), without importing the configuration's code."""
     table = upgrade_keys(parse_file(job.conf) if getattr(job, "conf", None) else {})
     for text in getattr(job, "set", ()):
         apply_override(table, text, {}, "")

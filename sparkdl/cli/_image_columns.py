@@ -26,7 +26,7 @@ IMAGE_FORMATS = ("binaryfile", "image")
 
 
 def label_by_subfolder(args: argparse.Namespace) -> None:
-    """Set `may_be_folder` if a layout may supply `--label`, and the default label of Spark's formats for images."""
+    """Set `args.may_be_folder`, and default `args.label` for Spark's image formats, in place."""
     may_select_table = args.option and args.label  # as pathGlobFilter does
     is_folder = args.data and (os.path.isdir(args.data) or is_remote(args.data))
     args.may_be_folder = bool(is_folder and not args.format and not may_select_table)

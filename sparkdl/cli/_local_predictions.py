@@ -57,7 +57,7 @@ def write_local_predictions(
 ) -> dict[str, float]:
     """Score the files and write the predictions. Existing output is replaced only after the new output is complete.
 
-    With a `job`, an expensive model continues where that job stopped.
+    If `job` is given and the model is expensive, the scoring resumes after an interruption.
 
     Returns:
         For each categorical feature, the fraction of rows with a category that was not seen in training.

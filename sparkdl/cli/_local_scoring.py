@@ -1,6 +1,6 @@
-"""Scoring of local files without Spark, which continues where a stopped job ended.
+"""Resumable scoring of local files without Spark.
 
-An expensive model scores the rows in parts, and stores each part's predictions under a hash of its features.
+An expensive model scores the rows in chunks, and stores each chunk's predictions under a hash of its features.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Results = Generator[tuple[pa.RecordBatch, pa.StructArray], None, None]  # input 
 
 @contextmanager
 def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, output: str) -> Iterator[Results]:
-    """Yield an iterator of input batches with their predictions. On success, delete the stored predictions."""
+    """Yield an iterator of (input batch, predictions). On success, delete the predictions stored for resuming."""
     rows = sum(batch.num_rows for batch in files.batches()) if job and scorer.row_cost.is_expensive else 0
     progress = _open_progress(job, output) if job and rows >= MIN_ROWS else None
     if progress is None:
@@ -58,7 +58,7 @@ def _open_progress(job: ScoringJob, output: str) -> Progress | None:
 
 
 def _number_copies(scorer: Scorer, parts: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Append the column `COPY`, so that equal rows of different parts get different draws."""
+    """Number duplicate rows in the column `COPY`, so that duplicates in different chunks get different samples."""
     counts = Counter[str]()
     for part in parts:
         copies = []
@@ -73,7 +73,7 @@ def _select_features(scorer: Scorer, part: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int = 0) -> Results:
-    """Score the batches in one call, which numbers invalid rows from `start`."""
+    """Yield each batch with its predictions. Error messages number the rows from `start`."""
     pending = []
 
     def remember_batches() -> Iterator[pa.RecordBatch]:
@@ -86,7 +86,7 @@ def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int
 
 
 def _continue_scoring(scorer: Scorer, parts: Iterator[pa.RecordBatch], rows: int, progress: Progress) -> Results:
-    """Yield each batch with its predictions, reusing those of a stopped job until the first one is missing."""
+    """Yield each batch with its predictions, reusing an interrupted job's stored predictions up to the first gap."""
     done = 0
     for part in parts:
         if (stored := _read_predictions(progress, _name_file(scorer, progress, part, done))) is None:
@@ -108,7 +108,7 @@ def _continue_scoring(scorer: Scorer, parts: Iterator[pa.RecordBatch], rows: int
 
 
 def _name_file(scorer: Scorer, progress: Progress, part: pa.RecordBatch, start: int) -> str:
-    """Return the path of the predictions for the rows from `start` on."""
+    """Return the path that stores the predictions of the chunk `part`, which begins at row `start`."""
     features = _select_features(scorer, part)
     digest = hashlib.sha256(_serialize(features))
     texts = [column for column in features.columns if is_text(column.type)] if scorer.row_cost.decodes_image else []

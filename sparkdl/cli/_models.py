@@ -1,4 +1,4 @@
-"""The model that `sparkdl predict`, `evaluate` and `serve` name: a saved one, or a finished one of transformers."""
+"""The model argument of `sparkdl predict`, `evaluate` and `serve`: a saved model or a transformers model."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def add_model_arguments(parser: argparse.ArgumentParser, *, nargs: str | None = 
 
 
 def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedModel:
-    """Load a model. A relative path whose parent folder is missing is taken for a name on the Hub."""
+    """Load a saved or a transformers model. "org/name" is a Hub name unless the folder "org" exists."""
     parent = posixpath.dirname(path)
     is_name = HUB_NAME.fullmatch(path) and not (os.path.exists(parent) or resolve_filesystem(parent).exists(parent))
     folder = resolve_read_path(path)
@@ -44,7 +44,7 @@ def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedMode
 def bind_to_files(
     model: sparkdl.TrainedModel, args: argparse.Namespace, spark: SparkSession | None
 ) -> sparkdl.TrainedModel:
-    """Let a finished model find its columns in `args.data`."""
+    """Bind a model from `from_pretrained` to the suitable columns of `args.data`. Return other models unchanged."""
     if OPEN not in model.data.detected:
         return model
     if spark is None:

@@ -65,7 +65,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
 
 
 def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
-    """Return what the options and the [data] section have chosen."""
+    """Build the `Selection` from the command-line options and the [data] section."""
     has_split = bool(data.valid or data.spec.valid_column)
     given = Selection(args.features, args.exclude, args.task, has_split=has_split)
     return given._replace(has_row_labels=args.task == "classification").keep_to_version(data.spec)

@@ -82,7 +82,8 @@ def write_predictions(
         output: Destination and format.
         input_rows: The rows before scoring. They save a second pass of the model when table partitions are replaced.
         in_place: Whether `scored` has all current rows of the output table, which may then be replaced.
-        compute: Returns the rows of `scored`. It is called once the output has been checked, and may take long.
+        compute: Computes and returns the rows of `scored`. It may be slow, so it is called after the output is
+            validated.
 
     Raises:
         ConfigError: If the output exists and may not be replaced, or a partition column is not part of the output.
@@ -104,7 +105,7 @@ def write_predictions(
 def _check_output(
     scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions, in_place: bool
 ) -> TableOutput | None:
-    """Raise ConfigError unless the predictions may be written to the output. Return the output if it is a table."""
+    """Raise ConfigError if the output may not be written. Return its `TableOutput`, or None for plain files."""
     spark = scored.sparkSession
     table = output._find_table(spark)
     markers = list_marker_columns(scored.columns, inputs)

@@ -57,7 +57,7 @@ NETWORKS = LazyRegistry[Callable[..., Any]](
 
 
 def names_pretrained_model(name: str | None) -> bool:
-    """Return whether a network's name is a folder or a model on the Hub, and no zoo name or its misspelling."""
+    """Return whether a network's name is a folder or a Hub name, as opposed to a zoo name or a misspelled one."""
     if name is None or match_name(name, NETWORKS) in NETWORKS:
         return False
     is_known = isinstance(name, PretrainedName) or "/" in name or os.path.isdir(name)
@@ -65,7 +65,7 @@ def names_pretrained_model(name: str | None) -> bool:
 
 
 def resembles_network(name: str) -> bool:
-    """Return whether a name is that of a built-in network, or a misspelling of one."""
+    """Return whether `name` is a built-in network's name or a misspelling of one."""
     return match_name(name, NETWORKS) in NETWORKS or suggest_name(name, NETWORKS, cutoff=0.7) is not None
 
 
@@ -78,7 +78,7 @@ def describe_pretrained(
     lora_rank: int = 0,
     max_new_tokens: int = 0,
 ) -> None:
-    """Declare the keys under [model] of a pretrained model. They are arguments of the kinds Text, Image or Chat."""
+    """Declare a pretrained model's keys under [model] by this signature. They are passed to Text, Image or Chat."""
 
 
 @dataclass(frozen=True)

@@ -180,7 +180,7 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
 
 
 def _allow_stored_name(table: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Accept an unknown `model.name` if a stored model may have been made from a deleted folder of that name."""
+    """Accept an unknown `model.name` if a stored model may have been fine-tuned from a deleted folder of that name."""
     model = table.get("model")
     model = model if isinstance(model, Mapping) else {"name": model}
     name = model.get("name")

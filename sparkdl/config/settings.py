@@ -135,7 +135,7 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
 
 
 def _drop_newer_fields(key: str, omitted: list[str], before: list[str], old: Mapping[str, Any]) -> list[str]:
-    """Return the list of omitted fields at `key` without those that the settings `old` do not know."""
+    """Filter the `omitted` field names at `key` down to the fields that existed when the settings `old` were stored."""
     sections = re.escape(key.rpartition(".")[0]) or "data|training"
     known = {match[1] for each in old if (match := re.match(rf"(?:{sections})\.(\w+)", each))}
     return [name for name in omitted if name in known or name in before]

@@ -1,4 +1,4 @@
-"""Stored configurations in the form in which they are compared, whichever release has written them."""
+"""Normalization of stored configurations, so that those of different releases can be compared."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from sparkdl.storage.records import stringify_non_finite
 
 
 def to_stored_form(config: Config) -> dict[str, Any]:
-    """Return a configuration as `complete_stored_config` would return it after storing."""
+    """Normalize a configuration for comparison with the result of `complete_stored_config`."""
     return complete_stored_config(redact(to_dict(config)))
 
 
 def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the output of an earlier `to_dict` with today's key names, and with the defaults of newer keys.
+    """Upgrade a stored `to_dict` result to the current key names, and add the defaults of newer keys.
 
-    Stored values never change. A section that cannot be parsed without the user's code stays as it is.
+    Stored values never change. A section that cannot be parsed without the user's code is left unchanged.
     """
     table = upgrade_keys(stored, warn=False)
     for name, key in list_config_keys(Config).items():

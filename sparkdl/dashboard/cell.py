@@ -73,7 +73,7 @@ class CellDisplay:
         self._notes = self._notes._replace(plan=plan, settings=settings)
 
     def show_notes(self, lines: Sequence[str]) -> None:
-        """Add lines, such as the classes, below those that say what the fit has inferred."""
+        """Append lines, such as the classes, to the card's notes on the inferred settings."""
         self._notes = self._notes._replace(choices=[*self._notes.choices, *lines])
 
     def _add_warning(self, entry: LogEntry) -> bool:
@@ -104,9 +104,9 @@ class CellDisplay:
         return True
 
     def _announce(self, publisher: Any, text: str) -> None:
-        """Send a warning once as a new output, for Zeppelin and papermill's log, which ignore updates.
+        """Publish a warning once as a new output, because Zeppelin and papermill's log ignore display updates.
 
-        An update then empties that output, so that other front ends show the warning only in the card.
+        An update then clears that output, so that other front ends show the warning only in the card.
         """
         if text in self._announced or len(text) > MAX_TEXT_CHARS:  # a long one is logged as usual
             return

@@ -1,4 +1,4 @@
-"""Which fits divide each minibatch among their workers by tokens."""
+"""The rules for balancing each minibatch among the workers by token count."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from sparkdl.defaults.versions import VersionTable
 
 
 class BalanceRules(NamedTuple):
-    """The least training rows and rows per update of such a fit, and the largest size of its rows' features."""
+    """The limits for token balancing: minimum training rows, minimum rows per update, and maximum feature bytes."""
 
     least_rows: float = math.inf
     least_batch: int = 64

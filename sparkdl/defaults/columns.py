@@ -40,12 +40,14 @@ class Encodings(NamedTuple):
         min_identifier_count: The `min_category_count` of numeric features with identifiers. Values that occur once
             would be memorized, and would leave the embedding of unseen values untrained.
         large_table_rows: Above this many rows, target statistics are chosen among categories, times and combinations.
-        min_marked_rows: From this many training rows, the table model learns how to predict rows after its period.
+        min_marked_rows: Minimum training rows at which the tabular model learns to predict rows after its training
+            period.
         finds_vector_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
-        keeps_layers_sparse: Whether an estimator's `layers` read only the nonzero entries of such a vector.
-        reads_contents: Whether the values in lists, and not only their types, decide how the lists are read.
+        keeps_layers_sparse: Whether an estimator's `layers` read only the nonzero entries of a wide sparse vector.
+        reads_contents: Whether inference inspects the values in lists, and not only the column types.
         follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
-        trusts_guesses: Whether look-alikes of token ids, prices, tags and keys are taken for them without a check.
+        trusts_guesses: Whether columns that resemble token ids, prices, tags or keys are read as such without further
+            checks.
     """
 
     min_identifier_count: int = 2
@@ -101,22 +103,22 @@ def may_keep_layers_sparse(given: DataSpec) -> bool:
 
 
 def may_read_contents(given: DataSpec) -> bool:
-    """Return whether the values in lists decide how the lists are read, in the version of the user's spec."""
+    """Return whether the spec's defaults version lets inference inspect the values in lists."""
     return ENCODINGS.select_requested(given).reads_contents
 
 
 def may_trust_guesses(given: DataSpec) -> bool:
-    """Return whether guesses are not checked for look-alikes, in the version of the user's spec."""
+    """Return whether the spec's defaults version skips the checks for ambiguous columns."""
     return ENCODINGS.select_requested(given).trusts_guesses
 
 
 def may_follow_module(given: DataSpec) -> bool:
-    """Return whether a PyTorch module's label names and own loss take precedence in the version of the user's spec."""
+    """Return whether the spec's defaults version gives precedence to a PyTorch module's label names and loss."""
     return ENCODINGS.select_requested(given).follows_modules
 
 
 def ignore_module(given: DataSpec) -> DataSpec:
-    """Return the spec with the last version in which `may_follow_module` is false."""
+    """Return the spec with the last defaults version that ignores a PyTorch module's label names and loss."""
     return replace(given, defaults_version=8)
 
 

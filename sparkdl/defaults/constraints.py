@@ -19,15 +19,15 @@ SOURCE = Source("not supported by the strategy", __name__)
 
 
 class Constraints(NamedTuple):
-    """The limits within which a recipe chooses.
+    """The constraints that the user's settings and the strategy put on a recipe's defaults.
 
     Attributes:
         given: The components that the user has set.
         budget: The name of a setting that limits the work of the fit, if any.
-        batch_setting: The name of a setting that is the batch size or suits only the small default batch, if any.
+        batch_setting: The name of a setting that fixes the batch size or requires the small default batch, if any.
         fixes_length: Whether the user has set the epochs or the schedule.
         has_default_split: Whether the validation rows are the default share of the training data.
-        keeps_recipe: Whether a setting or the strategy changes only the defaults that it names or cannot work with.
+        keeps_recipe: Whether the recipe stays in effect when a setting or the strategy overrides some of its defaults.
         synchronizes_batch_norm: Whether `Auto` shares the statistics of batch normalization among the workers.
         allows_average: Whether the strategy supports a moving average of the weights.
         allows_muon: Whether the strategy supports Muon.

@@ -1,4 +1,4 @@
-"""Which fits of text pairs rank each query against all texts of an update."""
+"""The rules for when a fit on text pairs takes its in-batch negatives from the global batch."""
 
 from __future__ import annotations
 

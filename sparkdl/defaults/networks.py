@@ -50,15 +50,15 @@ MAX_MATRIX_COST = 2e9  # one worker orthogonalizes a matrix while the others wai
 
 
 class Regularization(NamedTuple):
-    """How a kind of input is kept from overfitting.
+    """The default regularization for one type of input.
 
     Attributes:
         max_weight_decay: Upper limit of the weight decay.
         total_decay: The product of the rate, the weight decay and the number of updates (Wang and Aitchison,
             arXiv:2405.13698). Small data therefore gets a stronger decay.
-        full_rate_rows: Below this many rows, the rate falls with their square root.
+        full_rate_rows: Below this many rows, the learning rate scales with the square root of the row count.
         error_ratio: See `UndoOverfitting`. Below 1, calibrated probabilities count more than a little accuracy.
-        min_weight_decay: Lower limit of the weight decay, which precedes the upper one.
+        min_weight_decay: Lower limit of the weight decay. It takes precedence over `max_weight_decay`.
     """
 
     max_weight_decay: float
@@ -69,32 +69,35 @@ class Regularization(NamedTuple):
 
 
 class NetworkDefaults(NamedTuple):
-    """The values of the recipe.
+    """The hyperparameters of the deep network recipe.
 
     Attributes:
         is_default: Whether named networks that start from random weights follow the recipe.
         lr: Peak learning rate.
         signals: The regularization for images and sequences.
-        vectors: The same for numeric vectors, whose small networks rather underfit.
-        tables: The same for tables, whose embeddings memorize noise quickly.
+        vectors: The regularization for numeric vectors, whose small networks tend to underfit.
+        tables: The regularization for tabular data, whose embeddings memorize noise quickly.
         momentum: Muon's momentum.
         iterations: Muon's Newton-Schulz iterations.
         fan_in: A matrix that AdamW updates gets a lower rate in proportion to its inputs beyond this number.
         plain_depth: Without normalization, the updates of all layers compound, so the rate falls in proportion to the
             hidden matrices beyond this number.
         embedding_lr: Learning rate of embedding tables.
-        warm_start_share: Share of the rate and of the decay for stored weights, which the full values would erase.
+        warm_start_share: Factor on the learning rate and the weight decay for a warm start. The full values would erase
+            the stored weights.
         batch_factor: The batch size is about this factor times the square root of the rows.
-        pixel_batch_share: Share of that size if each pixel has a label, which makes a row's gradient less noisy.
-        min_epochs: The epochs from MANY_ROWS on. With fewer rows, they grow with the fourth root.
-        max_epochs: The epochs of small data.
-        min_augmented_epochs: A shorter fit does not overfit, so augmentation would only slow its progress.
+        pixel_batch_share: Factor on the batch size for per-pixel labels, which make a row's gradient less noisy.
+        min_epochs: Epochs for MANY_ROWS rows or more. Below that, epochs grow with the fourth root of MANY_ROWS / rows.
+        max_epochs: Upper limit of the epochs, which small data reaches.
+        min_augmented_epochs: Minimum epochs for augmentation. A shorter fit does not overfit, so augmentation would
+            only slow it.
         valid_fraction: Share of the rows that is held out.
-        min_validated_rows: With fewer rows, none is held out.
-        max_valid_rows: Most rows that are held out.
-        max_shrunk_rows: Up to this many training rows, the outputs shrink as far as held-out rows demand.
-        speeds_short_fits: Whether a rate that is lowered for few rows rises again with fewer epochs.
-        adapts_to_vectors: Whether the width of a vector and the kind of label decide how few rows are few.
+        min_validated_rows: Minimum number of rows for a validation split.
+        max_valid_rows: Maximum number of validation rows.
+        max_shrunk_rows: Maximum number of training rows at which the outputs are shrunk against overfitting.
+        speeds_short_fits: Whether a learning rate that was lowered for few rows is raised again for a fit with fewer
+            epochs.
+        adapts_to_vectors: Whether the threshold for small data depends on the vector width and the kind of label.
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
     """
 
@@ -145,9 +148,9 @@ def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_star
 
 
 def shrinks_outputs(info: DataInfo, constraints: Constraints, is_warm_start: bool) -> bool:
-    """Return whether a new network on few rows is checked for overfitting.
+    """Return whether a fit shrinks its outputs against overfitting, which applies to new networks on few rows.
 
-    With the user's own optimizer or schedule, that happens only if `training.recipe` is set.
+    With a user-specified optimizer or schedule, that requires `training.recipe`.
     """
     is_own = constraints.given.training.recipe or constraints.small_batch_setting is None
     return bool(is_own) and not is_warm_start and info.train_rows <= NETWORKS.select(info.spec).max_shrunk_rows
@@ -200,7 +203,7 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
 
 
 def reads_signals(info: DataInfo, model: Model) -> bool:
-    """Return whether the array that a network takes is an image or a sequence, instead of a vector of numbers."""
+    """Return whether a network's input array is an image or a sequence, as opposed to a numeric vector."""
     return len(info.shape) > 1 or any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
 
 

@@ -95,12 +95,13 @@ def allow_omitting(
     have the field of `declare_omitted_names`.
 
     Args:
-        names: The fields.
+        names: The fields that may be omitted.
         also_shown: For an argument that the dataclass neither compares nor prints, the attribute to use instead.
-        dumps_omitted: Whether a full dump has the omitted values too, as those of [data] and [training] do.
-        set_by: For a field, a boolean argument whose explicit False counts as setting the field. A boolean cannot carry
-            a mark itself.
-        equals_default: Whether an omitted field still equals its default, for a class whose dump has no marks.
+        dumps_omitted: Whether a full dump includes the omitted values, as the dumps of [data] and [training] do.
+        set_by: Maps a field to a boolean argument whose explicit False counts as setting the field. A boolean cannot be
+            marked as omitted itself.
+        equals_default: Whether an omitted field compares equal to its default, for classes whose dump records no
+            omissions.
     """
 
     def describe(settings: Any) -> dict[str, Any]:

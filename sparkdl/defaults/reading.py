@@ -28,9 +28,10 @@ class ReadingOptions(NamedTuple):
         hashes_sources: Whether the split of images follows from their files instead of the resized pixels.
         weighs_statistics: Whether sample weights count in the scaling and the bins of numbers and targets.
         splits_amounts: Whether strings with several units are also read as a number and the text around that number.
-        forgives_guesses: Whether a string that does not fit a guessed kind is missing instead of invalid.
-        preserves_images: Whether deep pixels share one range, the palettes and edges of masks are checked, and a
-            regression sees whole images.
+        forgives_guesses: Whether a string that cannot be parsed as its column's inferred kind is missing instead of
+            invalid.
+        preserves_images: Whether images of more than 8 bits share one pixel range, the palettes and edges of masks are
+            checked, and images are not cropped for regression.
     """
 
     adapts_encodings: bool = False

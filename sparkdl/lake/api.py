@@ -93,7 +93,7 @@ def load_retraining_config(config: Config | str | os.PathLike[str]) -> Config:
 
 
 def use_registered_base(config: Config) -> Config:
-    """Let the registry's model stand in for the pretrained model that `model.name` names. Start Spark first."""
+    """Resolve a pretrained `model.name` from the registry's production or latest version. Start Spark first."""
     if config.registry is None or not names_pretrained_model(config.model.name):
         return config
     registry = Registry.at(config.registry.path, config.registry.name)

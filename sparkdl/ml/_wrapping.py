@@ -15,7 +15,7 @@ from sparkdl.ml.stages import NetworkModel
 
 
 def wrap_as_stage(model: TrainedModel, params: Mapping[str, Any]) -> NetworkModel:
-    """Return the stage of `TrainedModel.to_stage`."""
+    """Wrap a trained model as a Spark ML model stage with `params`. This implements `TrainedModel.to_stage`."""
     scorer = Scorer(model.model, model.params, model.data)
     kind = NeuralNetworkClassifier if scorer.predicts_probabilities else NeuralNetworkRegressor
     columns: dict[str, Any] = {
@@ -26,5 +26,5 @@ def wrap_as_stage(model: TrainedModel, params: Mapping[str, Any]) -> NetworkMode
 
 
 def accept_models_as_stages() -> None:
-    """Let a Pipeline take a `TrainedModel`, whose `transform` suits it. Saving the pipeline needs `to_stage`."""
+    """Register `TrainedModel` as a Transformer, so that a Pipeline accepts it. Saving the pipeline needs `to_stage`."""
     Transformer.register(TrainedModel)

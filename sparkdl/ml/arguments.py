@@ -233,7 +233,7 @@ def _choose_network(
 
 
 def _infer_network(df: DataFrame, spec: DataSpec, initial_model: Any) -> tuple[DataSpec, str]:
-    """Return the default network for the features, and their options. An initial model keeps its own options."""
+    """Return the spec with inferred options, and the default network's name. An initial model keeps its options."""
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     given = Selection(spec.features).keep_to_version(spec if model is None else model.data.spec)
     given = given.add_options(spec.to_dict())

@@ -153,14 +153,14 @@ class Decoder(ABC):
         return self
 
     def generate(self, net: Any, x: Array) -> Array:
-        """Compute the raw outputs of the inputs x by several passes through a `Network`.
+        """Generate the raw outputs for the inputs x autoregressively, with several passes through a `Network`.
 
         :meta private:
         """
         raise NotImplementedError
 
     def limit_rows(self, count: int) -> int:
-        """Return how many of the first rows of `for_rows` may be scored at once, at most `count`.
+        """Return how many of the rows passed to `for_rows` may be scored at once, at most `count`.
 
         :meta private:
         """

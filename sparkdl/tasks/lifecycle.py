@@ -28,7 +28,7 @@ SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "mean": "--mean", "fu
 
 
 class TrainingRows(NamedTuple):
-    """Rows from which a report shows a few inputs, but on which it does not evaluate the model."""
+    """Marks training rows, from which a report shows example inputs without evaluating the model on them."""
 
     rows: Any
 
@@ -78,7 +78,7 @@ class Outcome(NamedTuple):
 
 
 class StoredClasses(NamedTuple):
-    """The metric of stored predictions with a class per position, their shape if fixed, and each class's value."""
+    """How to score stored per-position classes: the metric, a prediction's shape if fixed, and the class values."""
 
     metric: Metric
     shape: Shape
@@ -171,7 +171,7 @@ class TaskLifecycle:
         return {}
 
     def suggest_network(self, reads_words: bool) -> tuple[str, str] | None:
-        """Return the default network for the task's kind of label, and the reason. None leaves it to the features."""
+        """Return the task's default network and the reason, or None to choose the network from the features."""
         return None
 
     # Stored state
@@ -243,7 +243,7 @@ class TaskLifecycle:
         return trim_padding(net)
 
     def count_activations(self, model: Model, data: DataInfo, rows: float) -> float:
-        """Count the values that a pass over `rows` keeps inside the layers, beyond the layers' outputs."""
+        """Count the activations that layers keep internally for `rows` rows, in addition to the layers' outputs."""
         return 0.0
 
     # Scoring and evaluation
@@ -320,7 +320,7 @@ class TaskLifecycle:
         return ()
 
     def replace_label(self, spec: DataSpec, label: str) -> DataSpec:
-        """Return `spec` with another label column for the metrics. Raise ConfigError if there is none to replace."""
+        """Return `spec` with `label` as the label column for evaluation. Raise ConfigError if the task has none."""
         if self.reads_histories or len(spec.label_columns) > 1 or not (spec.label or spec.has_answers):
             raise ConfigError(f"label needs a model with one label column; got {label!r} for another. Omit it.")
         return replace(spec, label=label, text=tuple(label if name == spec.label else name for name in spec.text))
@@ -344,7 +344,7 @@ class TaskLifecycle:
         return []
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
-        """Return the rows that a training job is tested on, and those that its report shows. The first may be None."""
+        """Return a training job's test rows, or None if it has none, and the rows for its report."""
         return test, TrainingRows(train) if test is None else test
 
     # Retraining
@@ -370,11 +370,11 @@ class TaskLifecycle:
         return partition
 
     def describe_view(self, data: DataInfo) -> object:
-        """Return what decides which part of a row is predicted. Only versions with equal views can be compared."""
+        """Return the settings that fix which part of an input is predicted. Comparable versions have equal ones."""
         return None
 
     def describe_stored_classes(self, data: DataInfo) -> StoredClasses | None:
-        """Say how to check stored predictions that hold classes without probabilities, if the task's do."""
+        """Describe how to score stored predictions that hold classes without probabilities, or return None."""
         return None
 
     def describe_outcome(self) -> Outcome | None:

@@ -1,4 +1,4 @@
-"""One class per position: what the pixels of a mask and the steps of a sequence have in common."""
+"""The base of the tasks with one class per position: segmentation (pixels) and tagging (steps)."""
 
 from __future__ import annotations
 
@@ -33,6 +33,6 @@ class PositionClasses(Classification):
         return False
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
-        """Return the shares (K,) of the classes, which stand for every position."""
+        """Return the class frequencies (K,), which the baseline predicts at every position."""
         counts = np.array(data.class_counts)
         return np.asarray(counts / counts.sum())

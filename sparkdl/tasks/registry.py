@@ -216,7 +216,7 @@ def choose_loss(spec: DataSpec, loss: Loss | None) -> Loss | None:
 
 
 def is_fallback_loss(loss: object) -> bool:
-    """Return whether a loss is a task's very `default_loss` object, which yields to a PyTorch module's own loss."""
+    """Return whether `loss` is the `default_loss` object of an inferred task, which a module's own loss overrides."""
     return loss is REGRESSION.default_loss or loss is MULTILABEL.default_loss
 
 
@@ -248,7 +248,7 @@ def takes_classes(loss: Loss | None) -> bool:
 
 
 def takes_values(loss: object) -> bool:
-    """Return whether `loss` is a built-in loss, or the class of one, that takes numbers or tags instead of classes."""
+    """Return whether a built-in loss or loss class takes regression or multi-label targets instead of classes."""
     return getattr(loss, "target", None) == "values"
 
 

@@ -1,4 +1,4 @@
-"""The shape, the decoding and the padding with which a network reads a single column."""
+"""Inference of the input shape, the image decoding and the padding for a single feature column."""
 
 from __future__ import annotations
 
@@ -48,9 +48,10 @@ def describe_arrays(
 ) -> DataSpec:
     """Return the spec with the shape, the decoding and the padding that a single feature column needs.
 
-    `known` describes the data of a stored model, and `network` is a name in the model zoo. A sequence network
-    `reads_tokens` as they are if it has a vocabulary. Otherwise tokens and words get a learned one, and each number
-    of another flat list is one step. The column is sampled if `profiles` lacks it.
+    `known` describes the training data of a stored model, and `network` is a name in the model zoo. `reads_tokens` is
+    true if a sequence network has its own vocabulary and takes token ids unchanged. Otherwise a vocabulary is learned
+    for tokens and words, and each number of any other flat list is one time step. The column is sampled if `profiles`
+    lacks its profile.
     """
     fields = source.get_fields(spec.features)
     if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
@@ -94,7 +95,7 @@ def describe_arrays(
 
 
 def _learn_vocabulary(spec: DataSpec, kind: Categories) -> DataSpec:
-    """Give the feature a kind with a vocabulary. As with identifiers, rare tokens train the embedding of new ones."""
+    """Declare the only feature as `kind`, with a learned vocabulary. Rare tokens train the embedding of unseen ones."""
     return fill_identifier_defaults(replace(spec, columns={spec.features[0]: kind}))
 
 
@@ -114,7 +115,7 @@ def _describe_steps(
 
 
 def _measure_lengths(spec: DataSpec, source: Source, column: ColumnProfile) -> tuple[int, int]:
-    """Return a column's minimum and maximum list length. An outlier causes a warning, or DataError if too long."""
+    """Return a column's minimum and maximum list length. Warn of an outlier, or raise DataError above the limit."""
     shortest, longest = source.measure_lengths(spec, column.name)
     usual = column.lists.usual if column.lists else longest
     if longest > max(LONG_ROW_RATIO * usual, SHORT_LIST):

@@ -1,4 +1,4 @@
-"""The choice of the features, the network and the loss. It reads no rows, and serves every entry point."""
+"""The choice of the features, the network and the loss from column profiles, shared by all entry points."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ ARRAY_VALID_FRACTION = 0.15
 
 
 class Door(NamedTuple):
-    """The defaults that differ between entry points, which are kept for backward compatibility.
+    """The inference defaults of one entry point. The entry points differ for backward compatibility.
 
     Attributes:
-        takes_any_type: Whether the network's own checks decide which types the listed features may have.
+        takes_any_type: Whether listed features may have any type, which leaves their validation to the network.
         expands_structs: Whether the fields of structs are features by default.
         encodes_images: Whether image files get a pretrained encoder by default.
-        recognizes_pixels: Whether an array with the shape of an image selects a network for images.
-        follows_shape: Whether a `data.shape` of three sizes does so.
-        max_table_width: Most entries of a flat array that are read as the columns of a table.
-        scaling_keeps_array: Whether such an array stays one if the user has set its scaling.
-        finds_words: Whether long vectors that are as sparse as hashed words are read as words.
-        scales_any_array: Whether an array is standardized and split for any network and any scaling.
-        splits_arrays: Whether such an array gets validation rows.
+        recognizes_pixels: Whether an array with the shape of an image selects a CNN.
+        follows_shape: Whether a `data.shape` with three axes selects a CNN.
+        max_table_width: Maximum length of a flat array that is read as tabular columns.
+        scaling_keeps_array: Whether a flat array of that length stays one array if the user has set its scaling.
+        finds_words: Whether long vectors that are as sparse as hashed word counts get the kind "sparse_vector".
+        scales_any_array: Whether an array feature gets the default scaling and split with any network, and not only
+            with "mlp". It is then standardized even if the user has set a scaling key.
+        splits_arrays: Whether an array feature gets a default validation split.
     """
 
     takes_any_type: bool = True
@@ -64,7 +65,7 @@ ESTIMATOR = Door(
 
 
 class Situation(NamedTuple):
-    """What decides the default network. `column` and `kind` describe the first feature."""
+    """The inputs of the rules that choose the default network. `column` and `kind` describe the first feature."""
 
     column: ColumnProfile
     kind: str
@@ -73,12 +74,12 @@ class Situation(NamedTuple):
 
     @property
     def holds_words(self) -> bool:
-        """Whether the feature holds strings or lists of them."""
+        """Whether the feature holds strings or lists of strings."""
         return is_text(get_element_type(self.column.type))
 
     @property
     def is_matrix(self) -> bool:
-        """Whether the feature is a flat array that is narrow enough for a table."""
+        """Whether the feature is a flat numeric array that is short enough to be read as tabular columns."""
         column, kind, given, door = self
         if kind != "array" or given.shape or (given.has_scaling and door.scaling_keeps_array):
             return False
@@ -103,7 +104,7 @@ NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
 def choose(
     columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection, door: Door
 ) -> InferredConfig:
-    """Choose the configuration for profiled columns. `task` is that of the label, or None for masks or no label.
+    """Choose the configuration for profiled columns. `task` is the label's inferred task, if there is one.
 
     Raises:
         ConfigError: If the network that the user has named cannot read the columns.
@@ -148,12 +149,12 @@ def choose(
 
 
 def _select_declared(features: Kinds) -> Kinds:
-    """Return the kinds that a fit cannot derive from a column's type."""
+    """Select the feature kinds that must be declared, because a fit cannot derive them from the column type."""
     return {name: kind for name, kind in features.items() if kind.keys() & {"length", "encoder", "size"}}
 
 
 def _choose_array_options(situation: Situation, network: str, default: str) -> Mapping[str, Any]:
-    """Return the padding, the scaling and the validation share of a feature that is one array."""
+    """Return the `DataSpec` options for the padding, the scaling and the validation split of a single array feature."""
     column, kind, given, door = situation
     if kind == "recording":
         return {"pad": network in ("mlp", default)}

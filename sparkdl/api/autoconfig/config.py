@@ -1,4 +1,4 @@
-"""The configuration that is inferred from data, as sections and as commented TOML."""
+"""The inferred configuration, and its conversion to a dict of sections and to commented TOML."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class InferredConfig:
 
     Attributes:
         data: Paths, reader options and label.
-        features: Column type of each feature, as in [data.columns]. The kind "array" marks a single array feature,
-            "pixels" one that has the shape of an image, and "recording" one whose number of steps varies.
+        features: Column kind of each feature, as in [data.columns]. The kind "array" marks a single array feature,
+            "pixels" an array with the shape of an image, and "recording" a time series of varying length.
         skipped: Reason for leaving out each remaining column.
         regression: Whether the label is a regression target.
         multilabel: Whether the label is a list of tags or several 0/1 columns.
         ambiguous: Numeric features that may be codes.
         network: The default network for the features.
-        task: The name of a task that no loss implies.
+        task: The name of the task, if the loss does not imply it.
         options: Further arguments of `DataSpec`.
-        reason: Why the network is the default.
-        warnings: What the user should know about the choice.
+        reason: Why that network was chosen.
+        warnings: Warnings to log about the inferred configuration.
     """
 
     data: DataConfig
@@ -50,7 +50,7 @@ class InferredConfig:
 
     @property
     def loss(self) -> str | None:
-        """The name of the loss, or None if the default one applies."""
+        """The name of the loss, or None for the default loss."""
         if self.task is not None:
             return TASKS[self.task].listed_loss
         if self.regression:
@@ -59,7 +59,7 @@ class InferredConfig:
 
     @property
     def fallback_loss(self) -> Loss | None:
-        """The loss of the inferred task, as the object that yields to a PyTorch module's own loss."""
+        """The inferred task's `default_loss` object, which a PyTorch module's own loss overrides."""
         return {"mse": REGRESSION.default_loss, "binary_cross_entropy": MULTILABEL.default_loss}.get(self.loss or "")
 
     @property

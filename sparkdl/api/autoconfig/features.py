@@ -94,9 +94,9 @@ def select_features(
 def _resolve_files(
     columns: Sequence[ColumnProfile], given: Selection
 ) -> tuple[list[ColumnProfile], dict[str, str], list[str]]:
-    """Decide which paths are read as images. Return the columns, the names to leave out, and warnings.
+    """Decide which path columns are read as images. Return the profiles, the reasons for skipping, and warnings.
 
-    Beside other features, paths stay strings unless they are requested, since such a table trains without the files.
+    In a table with other features, paths stay strings unless the user lists them, so that training needs no files.
     """
     paths, ids, names = (
         [c.name for c in columns if c.holds == form] for form in ("image paths", "image ids", "file names")
@@ -181,7 +181,7 @@ def _find_main_input(
 
 
 def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> dict[str, str]:
-    """Return the reason to leave out a distinct key beside lists of varying length. Such a key can only leak."""
+    """Map a unique key column beside variable-length lists to the reason for skipping it. A key can only leak."""
     lists = [column.name for column in columns if column.lists and column.lists.varies and column.lists.depth == 1]
     others = [column for column in columns if column.name not in lists]
     if not lists or len(others) != 1 or not given.reads_contents or given.network == OWN_NETWORK or given.has_columns:
@@ -194,13 +194,13 @@ def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> d
 
 
 def _names_rows(column: ColumnProfile, given: Selection) -> bool:
-    """Return whether a column identifies its rows: distinct names, or distinct values under the name of an id."""
+    """Return whether a column identifies rows: it holds unique strings, or unique values and is named like an id."""
     holds_names = is_text(column.type) and (column.kind != "number" or given.trusts_guesses)
     return column.is_row_id or (column.is_distinct and holds_names)
 
 
 def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | None:
-    """Return the column of lists or sentences. Raise ConfigError unless there is one, or only one column."""
+    """Return the one column of lists or sentences, or else the only column. Raise ConfigError otherwise."""
     lists = [c.name for c in columns if c.lists and c.name not in TOKENIZER_OUTPUTS]
     texts = [column.name for column in columns if column.kind == "text"]
     strings = [column.name for column in columns if is_text(column.type)]
@@ -214,7 +214,7 @@ def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | Non
 
 
 def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]:
-    """Return the one or two columns that a pretrained text model reads. Short texts look like categories."""
+    """Return the one or two columns that a pretrained text model reads. Short texts may have the kind "category"."""
     strings = [column for column in columns if is_text(column.type) and not column.is_row_id]
     short = [column for column in strings if column.kind == "category"]
     texts = [c for c in strings if c.kind == "text"] or [c for c in short if c.longest_text > 2] or short or strings
@@ -240,16 +240,16 @@ def _reads_pairs(given: Selection) -> bool:
 
 
 def is_pair_model(config: Mapping[str, Any]) -> bool:
-    """Return whether a config.json is that of a reranker, which has one output, or of a model of entailment."""
+    """Return whether a config.json describes a text pair classifier: a reranker with one output, or an NLI model."""
     labels = [str(name).lower() for name in config.get("id2label", {}).values()]
     return "SequenceClassification" in str(config.get("architectures")) and (len(labels) == 1 or "entailment" in labels)
 
 
 def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given: Selection) -> Sequence[ColumnProfile]:
-    """Put the texts of a pair in the order of the checkpoint, of their roles, or else of the file.
+    """Order the columns of a text pair as in the checkpoint, else as in the file, else by role (query first).
 
-    Readers of JSON sort the columns by name, and `written` has their order in the file. The roles decide only if that
-    order is lost, and the model tells the texts apart.
+    JSON readers sort the columns by name, so `written` gives the column order of the file. The roles decide only if
+    that order is lost and the model treats the two texts differently.
     """
     names = [column.name for column in columns if is_text(column.type)]
     reads_texts = given.modality == "text" or "text" in getattr(given.unlabeled_task, "feature_kinds", ())
@@ -263,7 +263,7 @@ def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given:
 
 
 def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
-    """Return the column of prompts or chats that a language model reads, followed by the columns that complete it."""
+    """Return a language model's column of prompts or chats, followed by its system, context and history columns."""
     names = {column.name.lower(): column.name for column in columns}
     if {"chosen", "rejected"} <= {re.split("[._]", name)[0] for name in (*names, label.lower())}:
         raise ConfigError(
@@ -290,7 +290,7 @@ def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
 
 
 def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:
-    """Return whether a column holds arrays that a table model would reject, or would misread as lists."""
+    """Return whether a column holds arrays that the tabular model would reject, or would misread as lists."""
     if column.lists is None:
         return column.holds == "vector" and column.kind is None
     is_wide = column.holds == "array" and column.lists.longest > SHORT_LIST
@@ -298,7 +298,7 @@ def _needs_own_network(column: ColumnProfile, given: Selection) -> bool:
 
 
 def _check_features(columns: Sequence[ColumnProfile], features: Kinds, data: DataConfig, given: Selection) -> None:
-    """Raise DataError if the features are only keys or file names, and ConfigError if the network cannot read them."""
+    """Raise DataError if all features are keys or file names, and ConfigError if they do not suit the network."""
     source = data.train or "The data"
     used = [column for column in columns if column.name in features]
     if not used:

@@ -1,4 +1,4 @@
-"""Recognition of columns that hold or name files."""
+"""Detection of columns that hold image files or file names."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ OTHER_FILE_NAME = re.compile(r"(?is).+\.(wav|mp[34]|flac|ogg|m4a|avi|mov|mkv|dcm
 
 
 def find_file_content(name: str, column: pa.Array, table_path: str) -> FileContent | None:
-    """Return how most values hold or name files, or None if they do not. Names are looked up beside the table."""
+    """Classify a column as images, image paths, image ids or file names, or return None for any other column.
+
+    File names are looked up beside the table at `table_path`.
+    """
     if is_spark_image_type(column.type):
         return "images"
     content = _classify_values(column, table_path) if holds_image_files(column.type) else None

@@ -1,4 +1,4 @@
-"""Inference of a configuration from opened rows: one sample, the profiles of its columns, and the choice."""
+"""Inference of a configuration from opened data: sample the rows, profile the columns, and choose the settings."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 
 def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> tuple[InferredConfig, ColumnHints]:
-    """Infer the configuration for a DataFrame, a table or files. The hints pass the profiles on to the fit.
+    """Infer the configuration for a DataFrame, an Arrow table or files. Also return the column hints for the fit.
 
     Raises:
         ConfigError: If the network that the user has named cannot read the columns.
@@ -72,7 +72,7 @@ def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> t
 
 
 def infer_network(rows: DataFrame, data: DataConfig, given: Selection) -> InferredConfig:
-    """Infer the network for an estimator's features. Several features form a table, so they need no sample."""
+    """Infer the network for an estimator's features. Only a single feature is sampled, since several are tabular."""
     names = data.spec.features
     columns = [ColumnProfile(name, pa.null()) for name in names]
     if len(names) == rows.columns.count(names[0]) == 1 and not given.has_columns:
@@ -103,7 +103,7 @@ def _report(config: InferredConfig) -> InferredConfig:
 
 
 def _list_candidates(sample: pa.Table, data: DataConfig, given: Selection, door: Door) -> tuple[pa.Table, list[str]]:
-    """Return the sample with its columns named as the user names them, and the names of the possible features."""
+    """Return the sample with its columns spelled as the user spells them, and the names of the candidate features."""
     spec = data.spec
     listed = [*given.features, *given.exclude]
     # A list of columns may include the label, in another letter case.

@@ -1,6 +1,6 @@
-"""Detection of the labels that have their own task: answers, masks, and a class per word or step.
+"""Detection of the tasks that follow from the form of the label: generation, segmentation and tagging.
 
-Every way to call `fit` asks `detect_task`. The task of any other label follows from its loss or its values.
+All entry points of `fit` call `detect_task`. Any other task follows from the loss or from the label's values.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ MOST_ROWS = 0.9  # share of the rows whose tags must be as many as their words; 
 def detect_task(
     sample: pa.Table, spec: DataSpec, names: Sequence[str], given: Selection, *, has_images: bool, path: str = ""
 ) -> Selection:
-    """Return the user's settings with the task that the label of a sample selects. `names` are possible features.
+    """Return `given` with the task that the sampled labels imply. `names` are the candidate features.
 
     Raises:
         ConfigError: If the user has named another task than the network has.
@@ -82,7 +82,7 @@ def detect_task(
 
 
 def name_tag_column(spec: DataSpec, given: Selection) -> str | None:
-    """Return the label's name if a file with one word per line may be read by sentences."""
+    """Return the label column if the rows of a one-word-per-line file may be grouped into sentences, or else None."""
     is_open = len(given.features) < 2 and not given.has_row_labels and _may_tag(spec, given)
     return spec.label_name if is_open else None
 
@@ -90,7 +90,7 @@ def name_tag_column(spec: DataSpec, given: Selection) -> str | None:
 def add_detected_task(
     data: Any, spec: DataSpec, loss: Any, network: str | None, plan: CheckpointPlan | None
 ) -> DataSpec:
-    """Return a spec that names its one feature with the task that the short form of `fit` would detect."""
+    """Add the task that the short form of `fit` would detect to a spec with one explicit feature."""
     given = Selection(spec.features, network=network, has_row_labels=spec.declares_classification)
     given = given.keep_to_version(spec)
     is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
@@ -106,7 +106,7 @@ def add_detected_task(
 
 
 def _read_texts_and_labels(data: Any, spec: DataSpec, given: Selection) -> pa.Table | None:
-    """Return the first rows, or None if the types of the columns leave the task no choice."""
+    """Sample the feature and the label, or return None if the column types rule out a detected task."""
     names = [*spec.features, spec.label_name]
     feature, label = (_find_type(data, name) for name in names)
     has_words = pa.types.is_null(feature) or is_text(unnest(feature)[1])
@@ -127,7 +127,7 @@ def _read_texts_and_labels(data: Any, spec: DataSpec, given: Selection) -> pa.Ta
 
 
 def _holds_multi_hot(labels: pa.ChunkedArray, name: str, given: Selection) -> bool:
-    """Return whether a pretrained model gets lists of 0 and 1. Other networks have always read them otherwise."""
+    """Return whether the labels of a pretrained model are multi-hot lists. For other networks, only warn of them."""
     width = measure_multi_hot(labels.drop_null().to_pylist())
     is_multi_hot = width > (2 if is_text(labels.type) else 1)  # "[0, 1]" may list two tags
     if is_multi_hot and not given.modality:
@@ -145,14 +145,14 @@ def _may_tag(spec: DataSpec, given: Selection) -> bool:
 
 
 def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
-    """Return whether labels are image files or their paths. Paths that repeat are classes."""
+    """Return whether the labels are image files or their paths. Paths that mostly repeat count as class names."""
     values = decode_arrow_encodings(sample[spec.label_columns[0]].combine_chunks())
     content = find_file_content(spec.label_columns[0], values, "" if is_number(values.type) else path)
     return content == "images" or (content in ("image paths", "image ids") and 2 * len(values.unique()) > len(values))
 
 
 def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
-    """Return the column whose words or steps the label classifies, in any of the conventions."""
+    """Return the column whose words or steps the label tags, in any supported format, or None if there is none."""
     sample = sample.filter(sample[label].is_valid())
     is_told = given.task == TAGGING
     if found := _find_tagged_lists(sample, label, names, given, is_told or given.modality == "text"):
@@ -168,10 +168,10 @@ def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], give
 def _find_tagged_lists(
     sample: pa.Table, label: str, names: Sequence[str], given: Selection, is_expected: bool
 ) -> str | None:
-    """Return the column of lists to whose steps the label gives one class each, if any. Words are preferred.
+    """Return the list column that has one label per item, or None. A column of words is preferred.
 
-    Unless tagging `is_expected`, lists of numbers with one length are left to regression. Lists that repeat no item,
-    and attributes of the items, are left to multi-label tasks.
+    Unless `is_expected` is true, numeric label lists of one length count as regression targets. Label lists without
+    repeats, and fixed attributes of the items, count as multi-label targets.
     """
     labels = decode_arrow_encodings(sample[label].combine_chunks())
     if not (len(labels) and is_list(labels.type)) or not (
@@ -208,7 +208,7 @@ def _holds_items(name: str, lists: pa.Array) -> bool:
 
 
 class LabelChoice(NamedTuple):
-    """A spec with the task of its label, the loss of one position, and the default network of that task, if any."""
+    """A spec with its label's task, the loss for one pixel or step, and the task's default network, if any."""
 
     spec: DataSpec
     loss: Any
@@ -262,7 +262,7 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
 
 
 def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
-    """Return whether a list of labels belongs to the steps of a list, because no set of tags is meant or possible."""
+    """Return whether label lists must hold one class per step of the feature, instead of a multi-label set."""
     name = name_network(net)
     could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name)
     if could_be_tags or is_torch_module(net) or pa.types.is_floating(label.value_type):
@@ -282,7 +282,7 @@ def _may_take_labels(net: Any) -> bool:
 
 
 def _find_type(data: Any, name: str) -> pa.DataType:
-    """Return the type of a column, or the null type if it is missing or text files would have to be parsed."""
+    """Return a column's type, or the null type if the column is missing or finding it would parse text files."""
     with suppress(DataError):  # reported when the rows are read
         if data is not None and not (isinstance(data, str | os.PathLike) and find_format(data) in TEXT_FORMATS):
             source = _open_source(data, None, DataSpec((name,)), info=None, labels=None, preprocess=None)

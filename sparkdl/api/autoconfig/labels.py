@@ -38,8 +38,8 @@ def infer_task(
 ) -> Task:
     """Infer the task from the first label column's type and from batches of distinct labels.
 
-    `family` is the task that the user has chosen, if any. With `count_rows`, strings that only resemble prices or tags
-    stay classes if there are enough rows for each.
+    `family` is the task that the user has named, if any. If `count_rows` is given, strings that only resemble prices or
+    tags stay classes, provided that there are enough rows per class.
     """
     if family == MULTILABEL.name:
         return MULTILABEL

@@ -26,16 +26,16 @@ MIN_TURN_SHARE = 0.2  # of its steps, in each direction. Sorted ids have similar
 
 
 class ListProfile(NamedTuple):
-    """The lengths and the elements of sampled lists.
+    """Statistics of the lengths and the elements of a sampled list column.
 
     Attributes:
         varies: Whether the lengths differ.
-        longest: The greatest length.
-        usual: The length that all but one percent of the lists stay within.
-        depth: How deeply the lists are nested.
+        longest: The maximum length.
+        usual: The 99th percentile of the lengths.
+        depth: The nesting depth of the lists.
         is_discrete: Whether the elements are integers or strings.
-        is_signal: Whether integers rise and fall gradually, unlike ids.
-        padding: The id with which tokens have been brought to one length.
+        is_signal: Whether integer elements look like measurements instead of ids.
+        padding: The padding id, if the lists are token ids that were padded to one length.
     """
 
     varies: bool
@@ -48,7 +48,7 @@ class ListProfile(NamedTuple):
 
 
 def profile_lists(name: str, lists: pa.Array) -> tuple[Literal["array", "recording", "tokens"], ListProfile]:
-    """Return what lists of numbers or strings hold, and their profile."""
+    """Classify lists of numbers or strings as "array", "recording" or "tokens". Return that name and their profile."""
     lists = lists.drop_null()
     lengths = pc.list_value_length(lists).to_numpy()
     depth, element = unnest(lists.type)
@@ -75,7 +75,7 @@ def profile_lists(name: str, lists: pa.Array) -> tuple[Literal["array", "recordi
 
 
 def _is_signal(x: Array, lengths: Array) -> bool:
-    """Return whether the joined lists x of these lengths are measurements: smooth, or gathered around zero."""
+    """Return whether the concatenated lists x look like measurements: smooth, or signed and concentrated."""
     # One negative value may be padding, and hashed ids spread evenly over their range.
     if len(np.unique(x[x < 0])) > 1 and x.std() < MAX_SPREAD * np.ptp(x):
         return True
@@ -88,14 +88,14 @@ def _is_signal(x: Array, lengths: Array) -> bool:
 
 
 def _measure_variance_within(x: Array, lengths: Array) -> float:
-    """Return the variance of the joined lists x around the mean of each list."""
+    """Return the pooled within-list variance of the concatenated lists x."""
     row = np.repeat(np.arange(len(lengths)), lengths)
     means = np.bincount(row, x) / np.maximum(np.bincount(row), 1)
     return float(np.square(x - means[row]).mean())
 
 
 def _find_padding(x: Array) -> int | None:
-    """Return the value that fills a varying part at one end of integers (N, T), if the other values are like ids."""
+    """Return the padding id of token ids x (N, T) that are padded at either end, or None for any other integers."""
     for lists in (x, x[:, ::-1]):
         values, counts = np.unique(lists[:, -1], return_counts=True)
         padding = values[counts.argmax()]

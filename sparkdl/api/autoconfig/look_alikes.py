@@ -1,7 +1,7 @@
-"""Second opinions on guesses that have look-alikes, such as padded amounts that resemble token ids.
+"""Checks for ambiguous columns, such as padded amounts that resemble token ids.
 
-Where the evidence fits both readings, the plainer one wins: amounts, classes or a set of tags. A warning then names
-the setting for the other reading.
+If the evidence fits both interpretations, the simpler one wins: amounts, classes or a set of tags. A warning then names
+the setting that selects the other interpretation.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ ROUND_PRICE = re.compile(r"[059]$")
 def review_integer_lists(
     column: ColumnProfile, read_rows: Callable[[], Sequence[pa.ChunkedArray]], is_alone: bool
 ) -> ColumnProfile:
-    """Return the profile with the reading that the evidence supports, if integer lists may be ids or amounts.
+    """Decide whether ambiguous integer lists are token ids or amounts, and return the updated column profile.
 
-    `read_rows` returns a sample of the lists, followed by the label columns.
+    `read_rows` returns a sample of the list column, followed by the label columns.
     """
     lists = column.lists
     if lists is None or lists.depth > 1 or not lists.is_discrete or is_text(column.type.value_type):
@@ -95,7 +95,7 @@ def review_integer_lists(
 
 
 def _take_ends(integers: pa.Array, padding: int | None) -> list[int]:
-    """Return a list without its padding, and without its middle if the list is long."""
+    """Strip a list's padding, and keep at most MAX_PROBED_VALUES values from its two ends."""
     values = integers.to_numpy(zero_copy_only=False)
     values = values[values != padding]
     half = MAX_PROBED_VALUES // 2
@@ -103,12 +103,12 @@ def _take_ends(integers: pa.Array, padding: int | None) -> list[int]:
 
 
 def are_class_names(labels: Collection[str], count_rows: Callable[[], int]) -> bool:
-    """Return whether distinct labels that resemble prices or space-separated tags fit classes as well."""
+    """Return whether labels that resemble prices or space-separated tags are also plausible as class names."""
     return (_look_like_codes(labels) or _differ_by_order(labels)) and count_rows() >= MIN_CLASS_ROWS * len(labels)
 
 
 def _look_like_codes(labels: Collection[str]) -> bool:
-    """Return whether labels such as "SVC 101" have nothing of a price but the letters of a currency."""
+    """Return whether labels such as "SVC 101" are codes whose prefix only resembles a currency."""
     unit = find_label_unit(pa.array(labels, pa.string()))
     numbers = [label.strip().removeprefix(unit).strip() for label in labels if label.strip().startswith(unit)]
     if not re.fullmatch("[A-Z]{3}", unit) or MAJOR_CURRENCIES.fullmatch(unit) or 2 * len(numbers) <= len(labels):
@@ -149,9 +149,9 @@ def _split_words(labels: Collection[str]) -> set[tuple[str, ...]]:
 
 
 def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
-    """Return whether each tag is a fixed attribute of its item, as the departments of a basket's products are.
+    """Return whether each tag is a fixed attribute of its item, such as the department of a product in a basket.
 
-    The tags of words differ: they belong to a known scheme, they depend on the context, or the words form sentences.
+    Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences.
     """
     rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
     counts = Counter(tag for _, names in rows for tag in names)
@@ -173,7 +173,7 @@ def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
 
 
 def have_word_order(rows: Rows) -> bool:
-    """Return whether neighbors recur in one direction, as words do, without being sorted."""
+    """Return whether adjacent items tend to recur in the same order, as words do, although the rows are not sorted."""
     neighbors = _count_neighbors(rows)
     same = sum(count * (count - 1) for count in neighbors.values())
     opposite = sum(count * neighbors[b, a] for (a, b), count in neighbors.items())
@@ -181,7 +181,7 @@ def have_word_order(rows: Rows) -> bool:
 
 
 def _are_sorted(rows: Rows) -> bool:
-    """Return whether most groups of rows follow one order of the items."""
+    """Return whether, in most groups of rows, all rows are consistent with one ordering of the items."""
     groups = [_follow_one_order(rows[start : start + SORTED_ROWS]) for start in range(0, len(rows), SORTED_ROWS)]
     return 2 * sum(groups) > len(groups)
 

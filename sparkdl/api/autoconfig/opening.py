@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 
 class OpenedRows(NamedTuple):
-    """The data of a call of `fit`.
+    """The opened `data` argument of `fit`.
 
     Attributes:
-        data: What the fit reads, which is the user's data or its conversion.
-        rows: The same as a Spark DataFrame, an Arrow table or a `FileDataset`.
+        data: The data to train on: the user's object, or its conversion.
+        rows: `data` as a Spark DataFrame, an Arrow table or a `FileDataset`, for sampling.
         features: The features that the user has listed or that the data implies, if any.
-        door: The defaults for this form of data.
-        path: The path of files.
+        door: The inference defaults for this type of data.
+        path: The path if the data is in files, or else "".
     """
 
     data: Any
@@ -46,7 +46,7 @@ def open_rows(
 ) -> OpenedRows:
     """Open a path, a frame, an RDD or arrays. `draft` is a provisional spec with the column names.
 
-    If the label may hold the `tags` of words, a file with one word per line is read by sentences.
+    `tags` names the label column if that may hold word tags. A file with one word per line is then read as sentences.
     """
     labels = draft.label_columns
     if isinstance(data, str | os.PathLike):
@@ -78,10 +78,10 @@ def open_folder(
 ) -> FolderContents | None:
     """Return the layout of a folder of images or text files, or None for any other data.
 
-    The `labels` that the user has named decide between classes and masks. `spark` may list the folder.
+    The label columns in `labels` decide between classes and masks. If `spark` is given, Spark lists the folder.
 
     Raises:
-        DataError: If the layout `is_required` to find the labels, but the folder has no usable one.
+        DataError: If `is_required` is true and the folder has no usable layout.
     """
     if not isinstance(data, str | os.PathLike) or (isinstance(data, DataFiles) and data.format):
         return None
@@ -99,5 +99,5 @@ def open_folder(
 
 
 def select_split(data: Any, path: str | None) -> Any:
-    """Return the path of a folder's split, with the reader options of the user's `data`."""
+    """Return `path`, a split of the folder in `data`, with any reader options of `data`."""
     return replace(data, path=path) if path and isinstance(data, DataFiles) else path

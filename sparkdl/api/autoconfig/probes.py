@@ -1,4 +1,4 @@
-"""Linear probes that tell whether a label depends on the identity or on the size of the integers in a list."""
+"""Linear probes that test whether the integers in a list predict the label better as ids or as amounts."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ END_VALUES = 16  # of each end of a list, which the probe of amounts reads by po
 
 
 def probe_readings(rows: Sequence[Sequence[int]], labels: Sequence[pa.ChunkedArray]) -> tuple[float, float, int]:
-    """Return the shares of the labels' variance that lists explain as ids and as amounts, and the rows used.
+    """Return the labels' R² with the lists read as ids, the R² with the lists read as amounts, and the rows used.
 
-    Both shares are cross-validated, and count only what the lengths of the lists leave unexplained.
+    Both values are cross-validated, and count only the gain over a probe on the list lengths.
     """
     # A copy of a row would give its label away.
     kept = list({tuple(row): i for i, row in enumerate(rows) if row}.values())
@@ -57,7 +57,7 @@ def _encode_labels(labels: pa.Array) -> Array:
 
 
 def _count_ids(rows: Sequence[Sequence[Hashable]], most: int) -> Array:
-    """Return the logarithmic counts (N, V) of the `most` commonest values."""
+    """Return the log counts (N, V) of the `most` most frequent values in each row."""
     columns = {value: i for i, (value, _) in enumerate(Counter(chain(*rows)).most_common(most))}
     counts = [
         np.bincount([columns[value] for value in row if value in columns], minlength=len(columns)) for row in rows
@@ -66,7 +66,7 @@ def _count_ids(rows: Sequence[Sequence[Hashable]], most: int) -> Array:
 
 
 def _describe_amounts(rows: Sequence[Sequence[int]]) -> Array:
-    """Return standardized features (N, D): the values at both ends of each list, and its sum, mean and deviation."""
+    """Return scaled features (N, D) of each list: its first and last values, sum, mean and standard deviation."""
     x = np.zeros((len(rows), 2 * END_VALUES + 3))
     for features, row in zip(x, rows, strict=True):
         values = np.array(row, float)
@@ -79,7 +79,7 @@ def _describe_amounts(rows: Sequence[Sequence[int]]) -> Array:
 
 
 def _compute_kernel(x: Array) -> Array:
-    """Return the inner products (N, N) of the centered rows of x, scaled to a mean of 1 on the diagonal."""
+    """Return the Gram matrix (N, N) of the centered rows of x, scaled to a mean of 1 on the diagonal."""
     x = x - x.mean(axis=0)
     return np.asarray(x @ x.T * len(x) / max(np.square(x).sum(), 1e-9))
 

@@ -1,4 +1,4 @@
-"""What each column holds, from one sample of the rows. Nothing here decides how a column is used."""
+"""Column profiles from one sample of the rows. Other modules decide how each column is used."""
 
 from __future__ import annotations
 
@@ -58,25 +58,26 @@ DEFAULT_NAME = r"X1?(\.\d+)?|V1|Column1|Index"
 
 @dataclass(frozen=True)
 class ColumnProfile:
-    """What a sample shows about one column.
+    """The type, the content and the statistics of one column, measured on a sample.
 
     Attributes:
         name: The column's name.
-        type: Its logical type.
-        holds: Its content. "values" are numbers, categories, times or text. "image ids" name images without their
-            extension, and "file names" lead to no image.
-        kind: The encoding of its scalars or sparse vectors in a table, such as "number", or None if there is none.
+        type: The logical Arrow type.
+        holds: The content. "values" are numbers, categories, times or text. "image ids" are image file names without
+            the extension, and "file names" are names for which no image was found.
+        kind: The tabular column kind of scalars or sparse vectors, such as "number", or None if there is none.
         shape: The shape of the first array or vector.
-        lists: The lengths and the elements of a column of lists.
-        longest_text: The most words in one string.
-        words: The `SparseVector` arguments of long vectors that are sparse like hashed words.
-        pixel_scale: The median and the deviation of all flat pixels together, if some of them are rarely lit.
-        is_distinct: Whether the column has integers, strings or times, and none of them repeats.
+        lists: The profile of a list column.
+        longest_text: The maximum number of words in a string.
+        words: The `SparseVector` arguments, if the column holds long vectors as sparse as hashed word counts.
+        pixel_scale: The median and the standard deviation over all entries, if the column holds flattened images in
+            which some pixels nearly always show the background.
+        is_distinct: Whether the column holds integers, strings or times without duplicates.
         is_key: Whether the column identifies rows or groups, alone or with other columns.
-        counts_rows: Whether distinct integers ascend from row to row, or lie as close together as row numbers.
+        counts_rows: Whether the column holds unique integers that are ascending, or as dense as row numbers.
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
-        spells_chats: Whether the first string is a list of messages, written as JSON or Python.
+        spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.
     """
 
     name: str
@@ -97,7 +98,7 @@ class ColumnProfile:
 
     @property
     def is_row_id(self) -> bool:
-        """Whether both the name and the values are those of an id."""
+        """Whether the column is named like an id and has no duplicates."""
         return self.is_distinct and KEY_NAME.fullmatch(self.name) is not None
 
 
@@ -144,7 +145,7 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
 
 
 def _count_most_words(texts: pa.Array) -> int:
-    """Return the most words among the longest texts, because splitting all would be slow."""
+    """Return the maximum word count among the longest texts, because splitting all texts would be slow."""
     longest = pc.sort_indices(pc.negate(pc.binary_length(texts)))[:LONGEST_TEXTS]
     return int(count_words(texts.take(longest)).max(initial=0))
 
@@ -159,7 +160,7 @@ def _is_discrete(dtype: pa.DataType) -> bool:
 
 
 def _form_key(parts: pa.Table) -> bool:
-    """Return whether no combination of a few columns repeats, although chance would repeat several."""
+    """Return whether a few columns form a composite key: no combination repeats, although several would by chance."""
     if not 1 < parts.num_columns <= MAX_KEY_COLUMNS:
         return False
     columns = [decode_arrow_encodings(column.combine_chunks()).dictionary_encode() for column in parts.columns]
@@ -188,7 +189,7 @@ def _profile_vectors(name: str, vectors: pa.Array, rows: Any) -> ColumnProfile:
 
 
 def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
-    """Return the median and the deviation of flat arrays or vectors of pixels, of which some are rarely lit."""
+    """Return the median and the standard deviation of flattened images if `has_rare_pixels`, or else None."""
     arrays = arrays.drop_null()
     (size,) = _measure_first_value(arrays) or (0,)
     lengths, rows, indices, values = unpack_vectors(arrays[: MAX_VALUES // max(size, 1)])
@@ -200,14 +201,14 @@ def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
 
 
 def measure_word_vectors(vectors: pa.Array) -> int:
-    """Return the size of vectors that are long and sparse, like hashed words. Otherwise return 0."""
+    """Return the size of vectors that are long and sparse, like hashed word counts, or 0 for other vectors."""
     lengths, _, _, stored = unpack_vectors(vectors)
     size = int(lengths.max(initial=0))
     return size if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum() else 0
 
 
 def _find_kind(name: str, values: pa.ChunkedArray) -> str | None:
-    """Return the encoding of scalars in a table, such as "category", or None if they cannot be a feature."""
+    """Return the tabular column kind of scalars, such as "category", or None if the column cannot be a feature."""
     kind = detect_text_or_sparse_vector(values)
     if kind is None and is_text(values.type):
         strings = values.combine_chunks()
@@ -222,7 +223,7 @@ def _find_kind(name: str, values: pa.ChunkedArray) -> str | None:
 
 
 def _may_hold_codes(name: str, values: pa.ChunkedArray) -> bool:
-    """Return whether numbers are many long integers of similar length."""
+    """Return whether a numeric column looks like codes: many distinct long integers with similar digit counts."""
     if not (pa.types.is_integer(values.type) or pa.types.is_floating(values.type)) or IDENTIFIER_NAME.search(name):
         return False
     x = values.drop_null().unique().cast(pa.float64(), safe=False).to_numpy()

@@ -1,4 +1,4 @@
-"""The one sample of the rows from which columns are profiled."""
+"""Sampling of the rows and the labels from which a configuration is inferred."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def read_sample(rows: Any, labels: Sequence[str] = (), count: int = SAMPLE_ROWS)
 
 
 def sample_and_profile(rows: Any, name: str) -> ColumnProfile:
-    """Profile one column from a few rows, or from up to SAMPLE_BYTES of rows if its profile needs more."""
+    """Profile one column from a few rows, or from up to SAMPLE_BYTES of rows if a few are not enough."""
     if is_spark_frame(rows):
         from sparkdl.data.spark.columns import quote_column
 

@@ -23,25 +23,25 @@ SPLIT_KEYS = ("valid_fraction", "valid_column", "valid_time")
 
 
 class Selection(NamedTuple):
-    """The user's settings, as far as the choice of a configuration depends on them.
+    """The user's settings that constrain the inferred configuration.
 
     Attributes:
         features: The feature columns. By default, all usable columns.
         exclude: Columns to leave out.
         task: "classification", "regression" or the name of another task.
-        earlier_features: The only columns that may be features, because an earlier release's checkpoint had no others.
+        earlier_features: The columns that may be features, if the fit resumes the checkpoint of an earlier release.
         network: The name of the network, or OWN_NETWORK.
-        shape: `data.shape`.
+        shape: The value of `data.shape`.
         has_image_options: Whether `data.image` is set.
         has_columns: Whether `data.columns` is set.
-        has_scaling: Whether a key of the scaling is set.
-        has_split: Whether the validation rows are set.
-        reads_contents: Whether the values in lists, and not only their types, may decide. Older runs ignored them.
-        modality: What the network reads if it is a pretrained model: "text", "image" or "chat".
-        tagged: The column of lists whose steps the label classifies, if any.
-        reads_label_lists: Whether a module, the loss, `data.tags` or a checkpoint decides what a list of labels means.
-        trusts_guesses: Whether the checks for look-alikes are skipped, as in the runs of release 0.7.0.
-        has_row_labels: Whether the user has named the task "classification", so that a string is one class.
+        has_scaling: Whether a scaling key, such as `data.standardize`, is set.
+        has_split: Whether a validation set or a validation split is given.
+        reads_contents: Whether inference may inspect the values in lists. Older runs used only the column types.
+        modality: The input of a pretrained network: "text", "image" or "chat". Empty for other networks.
+        tagged: The column whose words or steps the label tags, if any.
+        reads_label_lists: Whether a module, the loss, `data.tags` or a checkpoint fixes the meaning of label lists.
+        trusts_guesses: Whether the checks in `look_alikes` are skipped, as in runs of release 0.7.0.
+        has_row_labels: Whether the user has named the task "classification", so that each label string is one class.
         resumed_features: The features of the checkpoint to resume, in their order.
     """
 
@@ -75,7 +75,7 @@ class Selection(NamedTuple):
         )
 
     def keep_to(self, checkpoint: Mapping[str, Any]) -> Selection:
-        """Return a copy that repeats the choices of the release that wrote a checkpoint with these settings."""
+        """Return a copy that infers as the release did that wrote a checkpoint, given the checkpoint's settings."""
         revision = get_revision(checkpoint)
         features = checkpoint.get("data.features") if revision < 2 else None
         return self._replace(
@@ -87,7 +87,7 @@ class Selection(NamedTuple):
         )
 
     def keep_to_version(self, spec: DataSpec) -> Selection:
-        """Return a copy that repeats the choices of the version of the defaults that `spec` names."""
+        """Return a copy that infers as `spec.defaults_version` prescribes."""
         return self._replace(
             reads_contents=self.reads_contents and may_read_contents(spec),
             trusts_guesses=self.trusts_guesses or may_trust_guesses(spec),
@@ -95,12 +95,12 @@ class Selection(NamedTuple):
 
     @property
     def label_kind(self) -> LabelKind | None:
-        """The kind of label that the named task has of its own, if any."""
+        """The `LabelKind` of the named task, or None if the task has no dedicated one."""
         return KINDS_BY_TASK.get(self.task)
 
     @property
     def declares_array(self) -> bool:
-        """Whether the user treats the features as one array."""
+        """Whether the user has set a shape or a scaling, and so declared the features as one array."""
         return bool(self.shape) or self.has_scaling
 
     @property
@@ -111,5 +111,5 @@ class Selection(NamedTuple):
 
     @property
     def unlabeled_task(self) -> Task | None:
-        """The named task if it needs no label."""
+        """The named task if it trains without a label, or else None."""
         return TASKS[self.task] if self.task in UNLABELED_TASKS else None

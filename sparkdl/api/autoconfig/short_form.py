@@ -62,16 +62,16 @@ ROLES = ("features", "label", "task", "weight", "valid_column", "text", "default
 
 
 class Call(NamedTuple):
-    """The arguments `data`, `net`, `spec` and `loss` of a fit, with none of the first three omitted.
+    """The arguments `data`, `net`, `spec` and `loss` of a fit after inference. Only `loss` may still be None.
 
     Attributes:
-        hints: What the first rows suggest about the columns.
-        decisions: The settings that did not come from the user.
-        choices: Lines that tell the user what was chosen.
-        keeps_recipe: Whether the recipe of deep networks also applies with `weights` or a key of the optimizer, such
-            as its rate. In the long form, either selects plain training.
+        hints: Column hints from the sampled rows.
+        decisions: The inferred settings, with their sources.
+        choices: Lines that report the inferred settings to the user.
+        keeps_recipe: Whether the deep network recipe still applies if `weights` or an optimizer key such as `lr` is
+            given. In the long form of `fit`, either argument selects plain training.
         valid: The validation set, which may be a split of the folder in `data`.
-        test: That folder's test split.
+        test: The test split of the folder in `data`, if any.
     """
 
     data: Any
@@ -87,10 +87,10 @@ class Call(NamedTuple):
 
 
 class Wishes(NamedTuple):
-    """The arguments of `fit` that decide what is inferred.
+    """The arguments of `fit` that control inference.
 
     Attributes:
-        columns: Those of the keywords `label`, `features` and `task` that are set.
+        columns: The keywords `label`, `features` and `task`, as far as the user has passed them.
         read_settings: Returns the settings of the checkpoint to resume, if any.
     """
 
@@ -105,7 +105,7 @@ class Wishes(NamedTuple):
 
 
 def complete_call(data: Any, valid: Any, wishes: Wishes) -> Call:
-    """Fill in what a call of `fit` omits, from the model in `weights` or else from the data.
+    """Fill in the omitted arguments of `fit`, from the model in `weights` or else from the data.
 
     Raises:
         ConfigError: If the label is missing, or a keyword conflicts with `spec`.
@@ -136,7 +136,7 @@ def complete_call(data: Any, valid: Any, wishes: Wishes) -> Call:
 
 
 def _complete_arguments(data: Any, wishes: Wishes, has_validation_set: bool, implied: Mapping[str, Any]) -> Call:
-    """Complete the network, the spec and the loss. The layout of a folder has `implied` some options of the spec."""
+    """Complete the network, the spec and the loss. `implied` holds the spec options that a folder layout implies."""
     net, spec, keywords, exclude, loss, classes, weights, read_settings = wishes
     excluded = [] if exclude is None else _list_names(exclude)
     names_features = spec is not None and (not isinstance(spec, Mapping) or "features" in spec)
@@ -238,7 +238,7 @@ def _continue_model(
 def _infer_call(
     data: Any, net: Any, options: dict[str, Any], given: Selection, loss: Any, implied: Mapping[str, Any]
 ) -> Call:
-    """Complete a call from the first rows and the distinct labels. The form of the data has `implied` some options."""
+    """Infer the omitted arguments from a sample and the distinct labels. `implied` holds a folder's spec options."""
     network = None if net is None else name_network(FitSettings(net).net) or OWN_NETWORK
     arguments = _imply_options(data, network, loss, implied) | options
     roles = {key: value for key, value in arguments.items() if key in ROLES}

@@ -1,4 +1,4 @@
-"""What a stored model or a checkpoint decides about the fit that continues it."""
+"""Reading the network, the spec and the settings of the stored model or the checkpoint that a fit starts from."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def restore_structure(weights: Any) -> dict[str, Any]:
 
 
 def read_stored_spec(weights: object) -> DataSpec | None:
-    """Return the spec of a model in any form, or None if `weights` is no model."""
+    """Return the spec of a `TrainedModel`, a model folder or `SavedWeights`, or None for any other `weights`."""
     if isinstance(weights, TrainedModel):
         return weights.data.spec
     if isinstance(weights, str | os.PathLike) and not is_weights_file(os.fspath(weights)):

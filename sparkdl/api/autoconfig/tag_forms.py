@@ -1,4 +1,4 @@
-"""Recognition of tags that are no lists yet: entities as offsets, lists written as text, and a word per row."""
+"""Detection of word tags in other formats than lists: entity offsets, lists as strings, and one word per row."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def find_annotated_text(sample: pa.Table, label: str, names: Sequence[str]) -> s
 
 
 def decode_lists(sample: pa.Table, label: str, names: Sequence[str], is_told: bool) -> pa.Table | None:
-    """Return the columns with each string as the list that it spells, or None if the labels cannot be tags of words."""
+    """Parse the label and the string columns into lists, or return None if the labels cannot be word tags."""
     tags = [read_tags(each) for each in sample[label].to_pylist()]
     tags = [row if isinstance(row, list) else [] for row in tags]
     if not any(len(row) > 1 for row in tags) or not all(isinstance(tag, str | int) for row in tags for tag in row):
@@ -77,7 +77,7 @@ def _split_words(text: Any) -> list[str]:
 
 
 def find_word_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection, is_told: bool) -> str | None:
-    """Return the column of words in a table with one word per row, if the network can read their sentences.
+    """Return the word column of a table with one word per row, if the words should be tagged as sentences.
 
     Raises:
         DataError: If a pretrained model would classify single words into the tags of entities.

@@ -73,7 +73,7 @@ def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> t
 
 
 class _Labels(NamedTuple):
-    """The distinct strings of a label column if it `is_written`, or else the distinct items of its lists."""
+    """The distinct strings of a label column if `is_written` is true, or else the distinct items of its lists."""
 
     values: set[Any]
     is_written: bool
@@ -82,7 +82,7 @@ class _Labels(NamedTuple):
 def _may_hold_tags(
     dtype: pa.DataType, spec: DataSpec, loss: Loss | None, read_first: Callable[[], list[list[Any]]]
 ) -> bool:
-    """Return whether a label column must be read for its tags. `read_first` gives its first lists."""
+    """Return whether a label column must be scanned for tags. `read_first` returns the first label lists."""
     if is_text(dtype):
         return loss is not None  # otherwise strings are classes
     if spec.tags or not is_list(dtype):
@@ -104,7 +104,7 @@ def _may_hold_tags(
 
 
 def _collect_labels_on_spark(df: DataFrame, spec: DataSpec, loss: Loss | None) -> _Labels | None:
-    """Collect the labels of a Spark DataFrame, up to more than their limit. Return None if they are no tags."""
+    """Collect a Spark DataFrame's distinct labels, stopping beyond the limit. Return None if they cannot be tags."""
     from pyspark.sql import functions as F
 
     from sparkdl.data.spark.columns import quote_column
@@ -128,7 +128,7 @@ def _collect_labels_on_spark(df: DataFrame, spec: DataSpec, loss: Loss | None) -
 
 
 def _collect_labels_locally(batches: Iterable[pa.RecordBatch], spec: DataSpec, loss: Loss | None) -> _Labels | None:
-    """Collect the labels of Arrow batches, up to more than their limit. Return None if they are no tags."""
+    """Collect the distinct labels of Arrow batches, stopping beyond the limit. Return None if they cannot be tags."""
     name = spec.label_name
     found = None
     for batch in batches:
@@ -147,7 +147,7 @@ def _collect_labels_locally(batches: Iterable[pa.RecordBatch], spec: DataSpec, l
 
 
 def _add_tags(spec: DataSpec, labels: _Labels) -> DataSpec:
-    """Return the spec with the tags among the labels, unless they are the 0 and 1 of a single output."""
+    """Return the spec with the tags that occur in `labels`. Binary labels such as "0" and "1" leave it unchanged."""
     values = labels.values
     if labels.is_written:
         if BINARY_LABELS.issuperset(label.strip().lower() for label in values.difference(spec.missing)):

@@ -66,7 +66,7 @@ def reconstruct(scorer: Scorer, data: Any) -> Any:
 
 
 def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
-    """Return the pretrained encoder of a column with its fine-tuned weights, and with any hidden layer of its head."""
+    """Return a column's pretrained encoder with its fine-tuned weights, including any hidden layer of the head."""
     encoders = scorer.data.encoders
     model = scorer.model
     if not encoders:

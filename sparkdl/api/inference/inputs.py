@@ -97,7 +97,7 @@ def is_pair(value: Any) -> bool:
 
 
 def _list_values(x: Any, info: DataInfo) -> Any:
-    """Convert one text, one chat or Pillow's images to a list of values, and pairs of texts to two columns."""
+    """Wrap one text, chat or Pillow image in a list, encode Pillow images, and split text pairs into two columns."""
     kinds = [info.spec.columns.get(name) for name in info.spec.features]
     first = x[0] if isinstance(x, list | tuple) and x else None
     if len(kinds) == 2 and all(isinstance(kind, Text) for kind in kinds) and (is_pair(x) or is_pair(first)):
@@ -114,7 +114,7 @@ def _list_values(x: Any, info: DataInfo) -> Any:
 
 
 def _reads_lists(info: DataInfo, name: str) -> bool:
-    """Return whether a list is one value of the column, such as a sentence or a chat, and not a row of values."""
+    """Return whether one value of the column is itself a list, such as a sentence or a chat."""
     return isinstance(info.scoring_spec.columns.get(name), Categories | Chat | TaggedText)
 
 

@@ -1,4 +1,4 @@
-"""The columns that a finished model reads if the user has named none: the suitable ones in the data of each call."""
+"""The choice of input columns on each call, for a model from `from_pretrained` without named features."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DEFAULT_FEATURES = {"text": PAIR[:1], "image": ("image",), "chat": ("prompt",)} 
 
 
 def binds_columns(method: F) -> F:
-    """Call a model's method on the result of `bind_columns` for the method's first argument."""
+    """Decorate a model's method, so that `bind_columns` first binds the model to the data in the first argument."""
 
     name = list(inspect.signature(method).parameters)[1]
 

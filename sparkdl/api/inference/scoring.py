@@ -52,7 +52,7 @@ UNSEEN_WARNING_SHARE = 0.01
 
 
 class _Chunk(NamedTuple):
-    """The network inputs of the valid rows, the mask of those among `rows`, and whether the rows end their batch."""
+    """The network inputs x of the valid rows, the validity mask over `rows`, and whether the chunk ends its batch."""
 
     x: Array
     valid: Array
@@ -394,7 +394,7 @@ class Scorer:
             log_unseen_categories(unseen, rows)
 
     def _divide_batch(self, batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, bool]]:
-        """Yield at least one chunk of rows that can be scored at once, and whether the chunk is the last."""
+        """Split a batch into chunks that can be scored at once. Yield each chunk and whether it is the last."""
         most = self.max_rows_per_chunk
         while (count := self._decoder.for_rows(batch.slice(0, most)).limit_rows(most)) < batch.num_rows:
             yield batch.slice(0, count), False
@@ -405,7 +405,7 @@ class Scorer:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
     def _compute_outputs(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
-        """Return the raw outputs from which the decoder derives the predictions. `rows` are the rows of x."""
+        """Return the raw outputs for the network inputs x. `rows` are the input rows that x was encoded from."""
         if not self._decoder.generates:
             return self._run_network(x)
         decoder = self._decoder if rows is None else self._decoder.for_rows(rows)

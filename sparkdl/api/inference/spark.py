@@ -114,11 +114,11 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
 
 
 def _append_once(df: DataFrame, call: Column, name: str, *, allows_limit_pushdown: bool) -> tuple[DataFrame, Column]:
-    """Append temporary columns for a UDF's `call`, and return an expression of its result that never repeats the call.
+    """Append temporary columns that evaluate a UDF `call` once. Return the DataFrame and the result's expression.
 
-    Spark pushes a filter on a plain column below it, which would run the UDF twice. It keeps such a filter above a
-    generator or a join, and still pushes filters on other columns down. Only the join lets a limit reach the UDF's
-    input, but its broadcast costs a small job.
+    Spark pushes a filter on a plain column below the projection, which would run the UDF twice. A generator or a join
+    stops that pushdown, while filters on other columns are still pushed down. Only the join lets a limit reach the
+    UDF's input, but its broadcast costs a small job.
     """
     if not allows_limit_pushdown:
         return df.select("*", F.explode_outer(F.array(call)).alias(name)), F.col(name)
@@ -127,7 +127,7 @@ def _append_once(df: DataFrame, call: Column, name: str, *, allows_limit_pushdow
 
 
 def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple[Layer, Shape]], remedy: str) -> None:
-    """Log once what int8 would save, if running the float `networks` on the `columns` of `df` takes long."""
+    """Log the estimated speedup of int8 once, if scoring the `columns` of `df` with the float `networks` is slow."""
     if not (log.isEnabledFor(logging.INFO) and has_int8_kernel("float32")):
         return
     madds = sum(net.estimate_cost(shape).madds for net, shape in networks)

@@ -36,14 +36,14 @@ MAX_CHANNELS = 3
 
 
 def find_shown_column(info: DataInfo) -> str | None:
-    """Return the feature whose examples a report shows: the only one, or else one with images."""
+    """Return the feature that a report shows examples of: the only feature, or else the first image column."""
     if len(info.spec.features) == 1:
         return info.spec.features[0]
     return next((name for name, kind in info.scoring_spec.columns.items() if isinstance(kind, Image)), None)
 
 
 def describe_examples(scorer: Scorer, table: pa.Table, name: str) -> list[dict[str, Any]]:
-    """Describe the feature `name` of some valid rows with different labels, as the network gets it before scaling."""
+    """Return report entries for a few valid rows with different labels, showing the feature `name` before scaling."""
     info = scorer.data
     batch = table[:: math.ceil(len(table) / CANDIDATES)].combine_chunks().to_batches()[0]
     if (rows := scorer.convert_labelled_batch_to_arrays(batch)) is None:
@@ -61,7 +61,7 @@ def describe_examples(scorer: Scorer, table: pa.Table, name: str) -> list[dict[s
 
 
 def describe_answers(scorer: Scorer, table: pa.Table) -> list[dict[str, str]]:
-    """Describe a language model's answers to some valid rows."""
+    """Return report entries with a language model's answers to a few valid rows."""
     batch = table.combine_chunks().to_batches()[0]
     if (rows := scorer.convert_labelled_batch_to_arrays(batch)) is None:
         return []
@@ -77,7 +77,7 @@ def _describe_label(info: DataInfo, row: pa.RecordBatch, y: Array) -> str:
 
 
 def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> list[dict[str, Any]]:
-    """Describe stored features x (N, ...) and their column's `values`. Return [] for numbers and vectors."""
+    """Return thumbnails, texts or lines for the stored features x (N, ...), or [] for numbers and vectors."""
     info = scorer.data
     if isinstance(info.scoring_spec.columns.get(name), Image):  # x may hold only embeddings
         sources = map(load_image_value, values.to_pylist())
@@ -94,7 +94,7 @@ def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> l
 
 
 def _describe_list(items: list[Any]) -> dict[str, Any]:
-    """Describe words as text, numbers (T, ...) as the lines of their first channels, and integers (T,) as both."""
+    """Show a list as text if it holds words or integers, and as line plots of its first channels if it is numeric."""
     tokens = [str(item) for item in items[:MAX_TEXT_CHARS] if isinstance(item, int | str)]
     example: dict[str, Any] = {"text": " ".join(tokens)[:MAX_TEXT_CHARS]}
     with suppress(TypeError, ValueError):  # words, or no steps

@@ -42,11 +42,11 @@ class Comparison:
 
     Attributes:
         rows: Number of rows that all models were scored on.
-        metrics: Values by model and metric. "f1" is the mean over the classes that occur or that the model predicts.
-        differences: By model after the first and by metric: the "difference", which is its value minus the first
-            model's, the ends "low" and "high" of the 95 % interval, and the "finding". That is "better" or "worse" (or
-            "different", for a metric without a direction), "within the noise" if the interval includes 0, or "too few
-            rows" on fewer than 10.
+        metrics: Values by model and metric. "f1" is the macro average over the classes that occur or are predicted.
+        differences: An entry for each model after the first and each metric. "difference" is the model's value minus
+            the first model's, and "low" and "high" bound its 95 % interval. "finding" is "better" or "worse"
+            ("different" for a metric without a direction), "within the noise" if the interval includes 0, or "too few
+            rows" below 10 rows.
         per_class: The "precision", "recall", "f1" and "support" by model and class. The support is the weighted number
             of rows, or of a tagger's words. Without classes, each model's entry is empty.
         notes: Sentences about excluded rows and about classes that a model lacks.
@@ -95,10 +95,10 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     not include the variation between training runs.
 
     Args:
-        models: Two or more models or saved folders, as a list or by name. They share a task, which has a label column
-            or is text generation.
+        models: Two or more models or saved folders, as a list or a dict by name. They must have the same task, which
+            must have a label column or be text generation.
         data: A frame, an RDD or a path with the features of all models. Local files are read into memory.
-        label: The label column. Defaults to that of the models, ignoring those of `from_pretrained`.
+        label: The label column. Defaults to the models' own label column, ignoring models from `from_pretrained`.
 
     Returns:
         Each model's metrics, also per class, and their differences with 95 % intervals.
@@ -145,7 +145,7 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
 
 
 def load_comparable_models(models: Models, label: str | None) -> dict[str, TrainedModel]:
-    """Return the models of `compare` by name, with one label column. Raise ConfigError if they are not comparable."""
+    """Load the models of `compare` by name, all with the same label column. Raise ConfigError if not comparable."""
     if isinstance(models, list | tuple):
         models = {f"model {i}" if isinstance(m, TrainedModel) else str(m): m for i, m in enumerate(models, 1)}
     if not isinstance(models, Mapping) or len(models) < 2:
@@ -173,7 +173,7 @@ def _check_comparable(first: TrainedModel, model: TrainedModel) -> None:
 
 
 def _read_examples(models: Sequence[TrainedModel], data: Any, names: Sequence[str]) -> Any:
-    """Return the examples as a Spark DataFrame, or as an Arrow table with `names`, the columns of all models."""
+    """Return the test examples with the input columns `names` of all models, as a Spark DataFrame or an Arrow table."""
     first = models[0]
     examples = first._task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
     if is_spark_frame(examples):
@@ -196,7 +196,7 @@ def _compute_metrics(metric_set: MetricSet, sums: Array) -> dict[str, float]:
 
 
 def _subtract(metric_set: MetricSet, buckets: Array) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each metric's entry of `Comparison.differences`, given the sums (2, B, size) of a model and the first."""
+    """Yield each metric's entry of `Comparison.differences`, from the sums (2, B, size) of a model and the first."""
 
     def compute_vector(_: int, sums: Array) -> Array | None:
         return np.array([*_compute_metrics(metric_set, sums).values()]) if sums[1] else None

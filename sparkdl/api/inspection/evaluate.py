@@ -59,7 +59,7 @@ def sum_over_data_shards(
 
 
 def drop_null_rows(rows: Any, info: DataInfo) -> Any:
-    """Leave out the rows to which a finished model of texts gives no prediction, because all their inputs are null."""
+    """Drop the rows whose inputs are all null, for which a text model from `from_pretrained` predicts nothing."""
     if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):
         return rows
     if is_spark_frame(rows):

@@ -92,7 +92,7 @@ class MultiModelEvaluator:
     def from_models(
         cls, models: Sequence[TrainedModel], metrics: tuple[Metric, ...], primary: DataSpec, origin: str
     ) -> MultiModelEvaluator:
-        """Create the evaluator. `primary` names the label, weight and key, and `origin` the metrics in errors."""
+        """Create the evaluator. `primary` supplies the label, weight and key columns; `origin` prefixes errors."""
         task = models[0]._scorer._task
         targets = task.merge_targets([m.data for m in models])
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
@@ -120,7 +120,7 @@ class MultiModelEvaluator:
         return GroupedMetricSums(np.zeros((len(self.metric_sets), BUCKETS, self.metric_sets[0].accumulator_size)), {})
 
     def evaluate_tables(self, tables: Sequence[Any]) -> list[GroupedMetricSums]:
-        """Return the metric sums of each table of examples: of DataFrames, in one Spark job, or of Arrow tables."""
+        """Return the metric sums of each Arrow table or DataFrame of examples. DataFrames share one Spark job."""
         if isinstance(tables[0], DataFrame):
             return _evaluate_on_spark(self, tables)
         return [self.evaluate_batches(table.combine_chunks().to_batches()) for table in tables]

@@ -73,7 +73,7 @@ def build_report(
     *,
     outcome: Mapping[str, Any] | None = None,
 ) -> ModelReport:
-    """Build the HTML report of a model's training history and, if `data` is given, a few inputs and its errors."""
+    """Build the HTML report of a model's training history. `data` adds example inputs and an error analysis."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
         record = build_dashboard_data_from_history(name_fit(scorer.data.spec), history, about)

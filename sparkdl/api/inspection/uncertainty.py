@@ -18,11 +18,11 @@ MetricFunction = Callable[[int, Array], Any]  # (model index, accumulated sums) 
 
 
 def draw_differences(buckets: Array, partitions: Sequence[Array], compute_metric: MetricFunction) -> Array:
-    """Draw plausible values of the first model's metric minus the second's.
+    """Draw resampled values of the first model's metric minus the second's.
 
-    `buckets` (M, B, size) holds the metric sums of M models on random groups of rows, and `partitions` holds those
-    (M, size) on each partition. Rows of one partition are not independent, and few partitions give a noisy estimate, so
-    the wider of the two resulting distributions is returned. Without partitions, the metric may be a vector.
+    `buckets` (M, B, size) holds the metric sums of M models on B random groups of rows, and `partitions` holds the sums
+    (M, size) of each partition. Rows of one partition are not independent, and few partitions give a noisy estimate, so
+    the wider of the two distributions is returned. If `partitions` is empty, the metric may be a vector.
     """
     by_rows = _resample_buckets(buckets, compute_metric)
     by_partitions = _leave_partitions_out(partitions, compute_metric)

@@ -47,19 +47,22 @@ class Verdict:
         warnings: The warnings that the fit logged about these findings.
         bags: If above 1, the model averages this many networks, and `metrics` are those of the first one, because the
             others trained on its validation rows. The whole model usually scores better.
-        is_selected: Whether those networks were selected from other ones, so that the first is not among them.
+        is_selected: Whether the bagged networks were selected from candidates, so that the first network is not among
+            them.
         baseline_name: What the printed verdict calls the baseline, such as "seasonal naive".
         unit: What the metrics average over: "rows", "users" or "series".
-        units: Number of those users or series, or None if it is `rows`.
+        units: Number of users or series, or None if `unit` is "rows".
         time_column: The column that orders the rows for `later_metrics`, or None if there are no such metrics.
         later_metrics: An estimate of `metrics` on rows that are later than all training rows. They equal `metrics` if
             the validation rows are such rows. Otherwise the "tabular" model trains one more network on the earliest
             85 % of a sample, and scores it on the rest.
-        later_baseline: The same values for the baseline.
+        later_baseline: The baseline's values of `later_metrics`.
         later_rows: Number of the rows that `later_metrics` were measured on.
-        later_curve: For slices of those rows, their days after the training rows, their loss, and the baseline's loss.
+        later_curve: For each time slice of the later rows: the days since the training rows, the model's loss and the
+            baseline's loss.
         is_by_time: Whether the validation rows are the latest ones.
-        is_refitted: Whether the model was then trained again on all rows, so that `metrics` are of its predecessor.
+        is_refitted: Whether the model was retrained on all rows afterwards. `metrics` then describe the model before
+            that.
         is_constant: Whether a model with a better loss or AUC than the baseline predicts the same label for all sampled
             rows or pixels.
     """
@@ -123,7 +126,7 @@ class Verdict:
 
     @property
     def _uncertainty(self) -> str:
-        """The end of the summary, which says how far the metrics of few validation rows may be off."""
+        """The summary's suffix with a 95 % interval for few validation rows, or "" if there are enough rows."""
         n = self.units or self.rows
         if self.split != "valid" or not 0 < n < FEW_ROWS:
             return ""

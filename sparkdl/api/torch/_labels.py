@@ -1,4 +1,4 @@
-"""Numbering string labels as the configuration of a transformers module does."""
+"""Ordering string labels as in the `label2id` of a transformers module."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 def follow_label_names(
     data: Any, spec: DataSpec, loss: Loss | None, names: tuple[str, ...]
 ) -> tuple[DataSpec, tuple[str, ...] | None]:
-    """Return the spec and the classes, with `names` as the tags or the classes if they include all labels."""
+    """Return the spec and the classes, using the module's label `names` as tags or classes if they cover all labels."""
     if spec.tags or not may_follow_module(spec):
         return spec, None
     tagged = resolve_multilabel_target(data, spec, loss)[0]

@@ -112,7 +112,7 @@ def _check_final_activation(net: Any, loss: Loss | None) -> None:
 
 
 def _normalizes_outputs(loss: Loss) -> bool:
-    """Return whether a loss predicts one distribution over its outputs, as that of soft labels does."""
+    """Return whether a loss's predictions sum to 1 over the outputs, as those of soft-label cross-entropy do."""
     return bool(np.isclose(loss.to_predictions(np.ones((1, 2))).sum(), 1))
 
 

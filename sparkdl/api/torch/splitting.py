@@ -80,7 +80,7 @@ def list_idle_parameters(graph: OperatorGraph, task: FitSpec, workers: int) -> l
 
 
 def depends_on_workers(graph: OperatorGraph, task: FitSpec, strategy: Strategy, workers: int) -> bool:
-    """Return whether more workers would train a network differently from what was checked for `workers`."""
+    """Return whether the imported graph would train differently on more than `workers` workers."""
     if task.training.virtual_workers is not None:
         return False
     has_sums = any(v.rule == "sum" for v in graph.variables) and not isinstance(strategy, AllReduce | TreeAggregate)

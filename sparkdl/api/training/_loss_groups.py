@@ -1,8 +1,8 @@
-"""The groups of rows for a loss that compares rows, whose value must not depend on the number of workers.
+"""Row groups for losses that compare rows, such as contrastive ones, independent of the number of workers.
 
-By default, text pairs have one group per update (`train/step/negatives.py`). A smaller group is the share of one
-virtual worker in a minibatch. A strategy without virtual workers depends on the number of workers anyway. There each
-worker cuts its own share into groups, as microbatches.
+By default, text pairs have one group per update (`train/step/negatives.py`). A smaller group is one virtual worker's
+share of a minibatch. A strategy without virtual workers depends on the number of workers anyway, so each worker splits
+its local batch into groups, as microbatches.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ CHANCE_SCORE = 1.5  # times 1 / sqrt(n), which is three standard errors of a sha
 
 
 def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shards, backend: Backend) -> Verdict:
-    """Withdraw or qualify the praise of a model that predicts one label, or whose masks or tags are no better."""
+    """Downgrade the verdict and add a warning if the model predicts one label, or its masks or tags are no better."""
     if not (verdict.beats_baseline and trained._task.is_classification):
         return verdict
     info = trained.data
@@ -73,7 +73,7 @@ def _predicts_one_label(trained: TrainedModel, shards: Shards, backend: Backend,
 
 
 def _choose_labels(trained: TrainedModel, x: Array) -> Array:
-    """Return the class of each row or pixel, or else a mask (N, tags)."""
+    """Return the predicted class of each row or pixel, or a boolean mask (N, tags) for a multi-label model."""
     p = trained.model.loss.to_predictions(trained.model.predict_raw(trained.params, x))
     has_classes = trained.data.classes and p.shape[-1] > 1
     return np.asarray(p.argmax(axis=-1).ravel() if has_classes else p > THRESHOLD)

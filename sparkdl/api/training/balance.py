@@ -1,4 +1,4 @@
-"""Copying the training rows to all workers, which then divide each minibatch by tokens."""
+"""Replicating the training rows on all workers, so that each minibatch can be balanced by token count."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def has_large_batches(task: FitSpec) -> bool:
 
 
 def can_balance(task: FitSpec, strategy: Strategy | None) -> bool:
-    """Return whether the workers of a fit divide its minibatches by tokens."""
+    """Return whether a fit can balance its minibatches among the workers by token count."""
     info = task.info
     if info.lengths is None or not has_large_batches(task):
         return False
@@ -53,7 +53,7 @@ def can_balance(task: FitSpec, strategy: Strategy | None) -> bool:
 
 
 def share_rows(task: FitSpec, strategy: Strategy, shards: Shards, backend: Backend) -> FitSpec:
-    """Return the fit with a copy of all training rows, if its workers divide the minibatches by tokens."""
+    """Return the `FitSpec` with all training rows attached, if the fit balances its minibatches by token count."""
     info = task.info
     if info.lengths is None or not can_balance(task, strategy):
         return task

@@ -1,4 +1,4 @@
-"""A stored model stands in for the pretrained model that it was made from, whose files may be gone."""
+"""Resolving a pretrained model's name from a stored fine-tuned model, since the base model's files may be gone."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretra
 
 
 def identify_base_model(name: Any, weights: Any) -> Any:
-    """Return a network's name with its architecture, if the model in `weights` has the pretrained model of that name.
+    """Return `name` as a `PretrainedName` with its `model_type`, if the model in `weights` was built on that model.
 
-    A folder that exists speaks for itself, because it may hold another model by now.
+    The name of an existing folder is returned unchanged, because the folder may hold another model by now.
 
     Raises:
-        ConfigError: If only a stored model could have explained the name, and this one does not.
+        ConfigError: If `name` is not a known network, a pretrained model, or the base of the model in `weights`.
     """
     if not isinstance(name, str) or name in NETWORKS or (isinstance(name, PretrainedName) and name.model_type):
         return name
@@ -48,7 +48,7 @@ def use_stored_base(config: Config, weights: str | None = None) -> Config:
 
 
 def _read_encoders(weights: Any) -> dict[str, Any]:
-    """Return the serialized encoders of a model in any form. An unreadable model has none."""
+    """Return the serialized encoders of a `TrainedModel`, `SavedWeights` or a folder, or {} if it is unreadable."""
     if isinstance(weights, TrainedModel):
         return encoders_to_tensors(weights.data)
     if isinstance(weights, SavedWeights):

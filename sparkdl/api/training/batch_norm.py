@@ -27,7 +27,7 @@ SETTLED_RATE = 0.02  # of the peak rate
 
 
 def settle_statistics(model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
-    """Replace running statistics that lag behind the weights. Return `model` itself if there are none."""
+    """Re-estimate BatchNorm's running statistics if they lag behind the weights. Otherwise return `model` itself."""
     if loop.freeze or _has_settled(model, loop) or not _find_momentums(model.model):
         return model
     x, y, _ = read_spaced_rows(loop.shards, loop.backend, min(MAX_ROWS, count_scorable_rows(model)))
@@ -51,7 +51,7 @@ def _has_settled(model: TrainedModel, loop: FinishedLoop) -> bool:
 def measure_statistics(
     model: Model, trained: Array, x: Array, y: Array, encode: Callable[[Array], Array] = np.asarray
 ) -> Array:
-    """Return the `trained` parameters with the mean batch statistics of the inputs `encode(x)` and the targets y."""
+    """Return the parameters `trained` with BatchNorm's running statistics re-estimated on the inputs `encode(x)`."""
     momentums = _find_momentums(model)
     if not momentums or len(x) < 2:
         return trained

@@ -150,7 +150,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
 
 
 def _count_embedded_rows(source: Source, spec: DataSpec) -> AbstractContextManager[None]:
-    """Return a context that shows how many rows the frozen encoders have read, if there are any."""
+    """Return a context manager that reports the progress of the frozen encoders, if the spec has any."""
     columns = sum(kind.is_frozen for kind in select_pretrained(spec.columns).values())
     return show_count(source.create_counter("embedding", spec, columns)) if columns else nullcontext()
 

@@ -85,9 +85,10 @@ class FitProgressDisplay:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
 
     def show_plan(self, plan: FitPlan, recipe: Recipe, dataset: Dataset) -> None:
-        """Show the classes and an example, and in a notebook cell also the chosen settings.
+        """Show the classes and an example row, and in a notebook cell also the chosen settings.
 
-        The example costs a job, so it is read only if it can be seen. It holds the user's data, so it is not logged.
+        Reading the example costs a job, so it is skipped if nothing is displayed. The example holds the user's data, so
+        it is never logged.
         """
         writes = not self._progress.quiet and (self._choices or threading.current_thread() is threading.main_thread())
         is_seen = writes or self._cell is not None
@@ -108,7 +109,7 @@ class FitProgressDisplay:
         self._progress.write_outcome(model.format_outcome())
 
     def show_test(self, model: TrainedModel, rows: Any) -> None:
-        """Evaluate the model on the test rows, and show the metrics. Invalid rows must not lose the model."""
+        """Evaluate the model on the test rows and show the metrics. A failure only warns, so the model is kept."""
         try:
             metrics = model.evaluate(rows)
         except SparkdlError as error:
@@ -134,7 +135,7 @@ class FitProgressDisplay:
         self._add_header(line)
 
     def _add_header(self, line: Callable[[], str]) -> None:
-        """Write a line before any further progress, so that a short fit in a log file stays silent."""
+        """Queue a line to precede the next progress output, so that a short fit writes nothing to a log file."""
         self._headers.append(line)
         self._progress.write_header_line(self._pop_headers)
 
@@ -155,7 +156,7 @@ class FitProgressDisplay:
 
 
 def format_labels(info: DataInfo) -> str:
-    """List the classes, tags or mask values with their training rows or pixels in a bounded line, or return ""."""
+    """Format the classes, tags or mask values and their training counts as one truncated line, or "" without any."""
     labels = info.spec.tags or info.classes
     counts = info._label_summary.tag_rows or info.class_counts
     noun = "tags" if info.spec.tags else "classes"

@@ -163,7 +163,7 @@ def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]
 
 
 def _reduce_workers_for_memory(plan: FitPlan, dataset: Dataset) -> FitPlan | None:
-    """Return the plan with half its workers if large batches have added more workers than the memory holds."""
+    """Halve the plan's workers if the extra workers of a large batch do not fit in memory. Otherwise return None."""
     fit_spec = plan.fit_spec
     if fit_spec.update_settings is None or dataset.cluster.is_fixed:
         return None

@@ -18,17 +18,17 @@ class FinishedLoop(NamedTuple):
 
     Attributes:
         planned: The network and the hyperparameters of one worker, before any parameter was frozen.
-        fit_spec: The same as the loop has trained them.
+        fit_spec: The network and the hyperparameters that the loop actually trained with.
         callbacks: The user's callbacks and the default ones.
         freeze: Patterns of the parameters that are not trained.
-        shards: The rows.
+        shards: The training and validation rows.
         backend: Runs tasks on the shards.
-        count_tasks: Chooses the number of concurrent tasks for a number of further networks.
-        keep: Receives the model that the fit returns if the next step is interrupted.
+        count_tasks: Maps a number of additional networks to the number of concurrent tasks that train them.
+        keep: Registers the model that the fit returns if the next finishing step is interrupted.
         checkpoints: The writer of the loop's checkpoints, if any.
         is_resumed: Whether the loop has started from a checkpoint.
-        is_assessed: Whether the model needs a calibration and a verdict, which an earlier stage may have provided.
-        is_divided: Whether each worker has held only a part of the weights.
+        is_assessed: Whether the model still needs a calibration and a verdict. An earlier stage may have provided both.
+        is_divided: Whether the weights were sharded, so that no worker held the whole model.
     """
 
     planned: FitSpec

@@ -267,10 +267,10 @@ def run_fit(
     choices: Sequence[str] = (),
     **options: Any,
 ) -> TrainedModel:
-    """Take the steps of `fit`.
+    """Run the steps of `fit` after its omitted arguments have been inferred.
 
-    `options` go to `resolve_arguments`, and `earlier` decisions precede the arguments. `choices` are lines that tell
-    the user what was inferred. The model's metrics on the rows `test` are shown at the end.
+    `options` are passed to `resolve_arguments`. The decisions in `earlier` are recorded before those of the arguments.
+    `choices` are lines that report the inferred settings. The model's metrics on the `test` rows are shown at the end.
     """
     data = convert_training_frame(data, spec)
     valid = convert_training_frame(valid, spec)

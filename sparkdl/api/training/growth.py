@@ -1,10 +1,10 @@
-"""Growth of a running fit onto executors that arrive later.
+"""Scaling a running fit up onto executors that arrive later.
 
-The plan counts operations, so that a fit gets the same workers in every run. Growth depends on when executors arrive
-anyway, so it corrects the plan's estimate by the measured steps.
+The initial plan counts operations instead of timing them, so that a fit gets the same workers in every run. Scaling up
+depends on when executors arrive anyway, so it corrects the plan's estimate with the measured step times.
 
-Under dynamic allocation, the fit requests the executors. It decides at the end of an epoch whether more workers repay
-the hand-over.
+Under dynamic allocation, the fit requests the executors itself. At the end of each epoch, it decides whether more
+workers save more time than restarting the workers costs.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class FitGrowth:
             self._known_slots = self._slots
 
     def withdraw_request(self) -> None:
-        """Leave the number of executors to Spark again."""
+        """Cancel the fit's request for executors, so that Spark alone decides their number."""
         if self._scheduler is not None and self._requested:
             self._requested = 0
             self._scheduler.request_slots(0)
@@ -140,7 +140,7 @@ class FitGrowth:
         self._first_record = len(self._run.history)
 
     def _poll_cluster(self) -> None:
-        """Count the slots that the fit could use, and under dynamic allocation request those that would pay."""
+        """Count the usable task slots. Under dynamic allocation, request more if they would shorten the fit."""
         slots = self.cluster.slots
         if self._measure_remaining_work() is None:
             self.withdraw_request()
@@ -167,7 +167,7 @@ class FitGrowth:
             self._explain(wanted, "this Spark session cannot request executors. Set training.workers to get more")
 
     def _measure_remaining_work(self) -> Workload | None:
-        """Return the work after the current epoch at the measured pace, or None if it is unknown or too short."""
+        """Return the workload after this epoch, calibrated on the step times, or None if unknown or too short."""
         run = self._run
         share = None if run.workers is None else run.workers.compute_busy_share()
         if share is None or len(self._step_s) < MIN_TIMED_STEPS:
@@ -184,7 +184,7 @@ class FitGrowth:
         return remaining.calibrate(self.workers, self.cluster.exchange, step_s, share)
 
     def _choose_count(self, slots: int) -> int:
-        """Return the worker count that finishes the fit soonest on `slots`, among those that it may grow to."""
+        """Return the allowed worker count, up to `slots`, that finishes the fit soonest."""
         if slots <= self.workers or (work := self._measure_remaining_work()) is None:
             return self.workers
         hand_over_s = max(HAND_OVER_S, self._start_s) + work.shard_bytes / REGROUP_BYTES_PER_S / self.workers

@@ -1,7 +1,7 @@
-"""The outputs of a fit on few rows for rows that it has not trained on.
+"""Held-out predictions for a fit on few rows.
 
-These are its validation rows if there are enough. Otherwise further networks hold out one fold each, so that the model
-itself keeps all its training rows.
+The validation rows are used if there are enough. Otherwise additional networks are trained with one fold held out each,
+as in cross-validation, so that the model itself keeps all its training rows.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class HeldOut(NamedTuple):
 
 
 def read_rows(model: TrainedModel, loop: FinishedLoop, split: str) -> Rows:
-    """Return the network inputs, the targets and the weights of a split's rows that have a weight."""
+    """Return the network inputs, the targets and the weights of a split's rows with a positive weight."""
     x, y, w = read_weighted_rows(loop.shards, loop.backend, model.data.train_rows, split=split, info=model.data)
     return Rows(x[w > 0], y[w > 0], w[w > 0])
 
@@ -79,10 +79,11 @@ def predict_held_out(model: TrainedModel, loop: FinishedLoop, train: Rows, signa
 
 
 def find_originals(rows: Rows) -> Array | None:
-    """Number the distinct inputs in order, and return each row's number. Return None if inputs repeat by chance.
+    """Return a group index (N,) that duplicate rows share, or None if inputs repeat only by chance.
 
-    Copies, as from oversampling, must be held out together. Inputs that repeat by chance, such as a few categories,
-    recur in new rows too. Those have several labels, or too little entropy in their columns to identify a row.
+    Duplicates, as from oversampling, must be held out together. Inputs that repeat by chance, such as a few categories,
+    recur in new rows too. Chance repeats are recognized by conflicting labels, or by columns with too little entropy to
+    identify a row.
     """
     flat = rows.x.reshape(len(rows.x), -1)
     cells = np.frompyfunc(pickle.dumps, 1, 1)(flat) if flat.dtype == object else flat
@@ -107,7 +108,7 @@ def _measure_entropy(values: Array) -> float:
 
 
 def _count_networks(planned: FitSpec, rows: int, share: float) -> int:
-    """Return the number of folds that get a network, which trains for `share` of the planned epochs."""
+    """Return how many folds to train a network for, if each trains for the fraction `share` of the planned epochs."""
     if planned.total_steps < MIN_STEPS or rows < MIN_ROWS:
         return 0
     passes = share * planned.training.epochs * planned.info.train_rows
@@ -118,7 +119,7 @@ def _count_networks(planned: FitSpec, rows: int, share: float) -> int:
 
 
 def _predict_fold(loop: FinishedLoop, rows: Rows, is_held_out: Array, share: float, signals: TrainState) -> Array:
-    """Train a network on the other rows, for `share` of the planned updates, and return its outputs for the fold."""
+    """Train on the rows outside a fold for the fraction `share` of the planned updates. Return the fold's outputs."""
     x, y, w = (part[~is_held_out] for part in rows)
     task, run = initialize_network(_adapt_to_fold(loop.planned, len(y)), loop.freeze)
     batch = x, y, w if task.info.spec.weight else None

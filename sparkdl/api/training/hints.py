@@ -12,12 +12,13 @@ from sparkdl.data.tabular.target_statistics import TargetStatistics
 
 
 class ColumnHints(NamedTuple):
-    """Hints for choosing the encodings. A model stores their effect, but not the hints.
+    """Hints for choosing the column encodings. A saved model stores the chosen encodings, but not the hints.
 
     Attributes:
-        possible_codes: Numeric columns that look like codes. They join `DataSpec.ambiguous` where a fit may guess.
-        value_counts: Tables of (value, count) by column, from which to build the vocabularies instead of the rows.
-        statistics: Target statistics whose groups a new model adopts, instead of choosing its own.
+        possible_codes: Numeric columns that look like codes. They are added to `DataSpec.ambiguous` if the fit may
+            guess.
+        value_counts: Tables of (value, count) by column. Vocabularies are built from these instead of from the rows.
+        statistics: Target statistics whose column groups a new model reuses instead of choosing its own.
         profiles: The profiles of the columns that have been sampled already.
         is_scaled: Whether the scaling has been chosen from a sample, so that the inputs need not be measured.
     """

@@ -113,9 +113,10 @@ def _apply_recipe(
 
 
 def _name_need_for_many_updates(request: FitRequest) -> str | None:
-    """Name a setting with which few, large updates would train a worse model, if any.
+    """Return the name of a setting that rules out large batches with few updates, or None if there is none.
 
-    A time budget may end the fit after a few steps, and unfrozen base weights would get the high rate of a new head.
+    A time budget may end the fit after a few steps. With `freeze`, unfrozen base weights would get the high learning
+    rate of a new head.
     """
     if any(isinstance(callback, TimeBudget) for callback in request.settings.callbacks):
         return "a TimeBudget"

@@ -1,4 +1,4 @@
-"""Training one more network of a fit in the calling thread, on preprocessed rows in memory."""
+"""Training an additional network for a fit in the calling thread, on preprocessed rows in memory."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 
 
 def initialize_network(task: FitSpec, freeze: Sequence[str]) -> tuple[FitSpec, TrainState]:
-    """Return the fit without its frozen parameters, and its state before the first step."""
+    """Return the `FitSpec` with the `freeze` patterns applied, and the initial training state."""
     return StartingPoint({}).initialize_training_state(task, LocalBackend(), None, freeze)[:2]
 
 
 def train_in_memory(task: FitSpec, run: TrainState, train: Batch, valid: Batch, callbacks: Sequence[Callback]) -> None:
-    """Train `run` in place, on rows that `task` counts as one shard. Raise TrainingError on divergence."""
+    """Train `run` in place on in-memory rows. `task.info` must describe the rows as one shard.
+
+    Raises TrainingError if the training diverges.
+    """
     if task.is_weighted:
         task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
     worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))

@@ -1,6 +1,6 @@
-"""Choosing the time that orders the rows of a table, whose encoder then marks the rows after the training period.
+"""Choosing the time column that orders tabular rows, so that the encoder can flag rows after the training period.
 
-Category dropout makes some training rows look like such rows, so that the network learns to predict them.
+Category dropout makes some training rows look like later rows, so that the network learns to predict later rows too.
 """
 
 from __future__ import annotations

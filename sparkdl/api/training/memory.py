@@ -1,4 +1,4 @@
-"""Check that the driver and the workers have the memory for a fit, and adapt its microbatches to that memory."""
+"""Checking that the driver and the workers have enough memory for a fit, and shrinking microbatches to fit."""
 
 from __future__ import annotations
 
@@ -141,10 +141,10 @@ def check_training_memory(
     freeze: Sequence[str] = (),
     callbacks: Sequence[Callback] = (),
 ) -> int | None:
-    """Return the microbatch size with which the driver and the workers' hosts have enough memory for a fit.
+    """Return a microbatch size at which the driver and the workers' hosts have enough memory for a fit.
 
-    Only a fit with few, large updates gets smaller microbatches than its own, which changes only the rounding. `freeze`
-    holds the patterns of the parameters that will not be trained. Only a large model costs a Spark job.
+    The microbatch size is lowered only for a fit with few, large updates, and that changes only the rounding. `freeze`
+    holds the patterns of the parameters that will not be trained. The check runs a Spark job only for a large model.
 
     Raises:
         ConfigError: If the memory does not suffice. The message names the sizes to lower.

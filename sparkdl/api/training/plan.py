@@ -57,7 +57,7 @@ IMPORTED = Source("verification of the PyTorch module", verify_and_adapt.__modul
 
 @dataclass(frozen=True)
 class FitPlan:
-    """Everything that a fit has decided before its first step. Its string form is one line with the reason.
+    """All decisions of a fit before its first step. `str(plan)` is a one-line summary with the reason.
 
     Attributes:
         fit_spec: The network and the hyperparameters, which depend on the cluster only with local steps.
@@ -70,12 +70,13 @@ class FitPlan:
         freeze: Patterns of the parameters that are not trained.
         module: The PyTorch module that the network was imported from.
         departures: The defaults that a setting or the strategy rules out, to be logged.
-        decisions: The settings after each of their sources.
-        rule_values: What the rules have chosen, for the checkpoints.
+        decisions: The settings after each resolution step, with the step's source.
+        rule_values: The values that the default rules have chosen, which checkpoints store.
         arguments: The recorded arguments that repeat the fit, if any.
-        synchronous: The fit with the batch size of synchronous training, if local steps have enlarged the batches.
+        synchronous: The `FitSpec` with the batch size of synchronous training, if local steps have enlarged the
+            batches.
         is_assessed: Whether the model needs a calibration and a verdict.
-        before_replicas: The fit before its batch size was adapted to the replicas of local steps.
+        before_replicas: The `FitSpec` before its batch size was adapted to the replicas of local steps.
         depends_on_workers: Whether the network would train differently on more workers, beyond rounding and noise.
     """
 
@@ -103,7 +104,7 @@ class FitPlan:
         return len(self.placement.parts)
 
     def with_workers(self, strategy: Strategy, placement: Placement, source: Source = RESIZED) -> FitPlan:
-        """Return the plan with another strategy and worker count, which `source` has decided."""
+        """Return a copy of the plan with another strategy and placement, recorded as a decision of `source`."""
         workers = len(placement.parts)
         decisions = [*self.decisions, Decision(source, {"strategy": strategy, "training.workers": workers})]
         arguments = self.arguments

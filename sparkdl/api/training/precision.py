@@ -1,6 +1,6 @@
-"""Choosing the precision of a fit, by timing its gradient on the workers whose processors multiply bfloat16.
+"""Choosing the precision of a fit by timing a gradient computation on workers with bfloat16 instructions.
 
-Checkpoints keep the result, because a timing may differ between runs.
+Checkpoints store the chosen precision, because timings may differ between runs.
 """
 
 from __future__ import annotations

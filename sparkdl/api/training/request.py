@@ -95,10 +95,10 @@ def resolve_arguments(
     source: Source = USER,
     knows_task: bool = False,
 ) -> FitRequest:
-    """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if two conflict.
+    """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if arguments conflict.
 
-    `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is reported
-    for the arguments. A caller that `knows_task` has already asked `detect_task`.
+    `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is recorded as
+    the source of the arguments. `knows_task` is true if the caller has already run `detect_task`.
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)
@@ -164,7 +164,7 @@ def resolve_arguments(
 
 
 def _prefers_shared_negatives(spec: DataSpec, plan: CheckpointPlan | None, weights: object) -> bool:
-    """Ask the checkpoint, or else the version of the defaults: that of the stored model, if there is one."""
+    """Return whether negatives span the global batch, according to the checkpoint or else the defaults version."""
     if not select_pretrained(spec.columns):  # a custom task has built the network
         return False
     if resumed := read_resumed_settings(plan):
@@ -173,7 +173,7 @@ def _prefers_shared_negatives(spec: DataSpec, plan: CheckpointPlan | None, weigh
 
 
 def _identify_network(settings: FitSettings, weights: Any) -> FitSettings:
-    """Let the model in `weights` stand in for the pretrained model that is the network, if any."""
+    """Resolve the name of a pretrained network from the stored model in `weights`. See `identify_base_model`."""
     preset: Any = settings.hyperparameter_preset
     if preset is None or preset.name in RECIPES:
         return settings

@@ -477,7 +477,7 @@ def find_starting_point(
 
 
 def _find_resumed_values(checkpoint: Checkpoint, given: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """Return what the rules chose for the checkpoint's run, and warn if that run outlasts the user's epochs."""
+    """Return the resolved defaults that a checkpoint stores, and warn if they exceed the user's number of epochs."""
     started = _count_started_epochs(checkpoint)
     values = find_stored_values(checkpoint.get_run_metadata("resolved"), given, started)
     if values is not None and given is not None and 0 < given["epochs"] < values.get("training.epochs", 0):

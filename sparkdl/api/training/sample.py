@@ -90,9 +90,9 @@ def collect_samples(
 ) -> dict[str, SplitSample]:
     """Sample the split "train" and, if it has rows, "valid".
 
-    Features are read if `columns`, their number, is positive. With `metrics`, the model is scored on the last split.
-    The workers do that if it repays sending the weights, of which they may have the fit's frozen `constants` already.
-    If those are None, the driver does, because no worker may hold a whole partitioned model.
+    `columns` is the number of feature columns, or 0 to read only labels. With `metrics`, the model is scored on the
+    last split. The workers score it if that repays broadcasting the weights; they may already hold the frozen
+    `constants`. If `constants` is None, the driver scores it, because a partitioned model may not fit on one worker.
     """
     info = trained.data
     width = math.prod(info.target_shape)

@@ -48,7 +48,7 @@ class Shrinkage(NamedTuple):
 
 
 def shrink_and_assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bool = False) -> TrainedModel:
-    """Shrink a model's outputs if it overfits, and assess the result. After a failure, assess the unchanged model."""
+    """Shrink an overfitted model's outputs, then calibrate it and add its verdict. A failure skips the shrinking."""
     if not _can_shrink(model) or loop.planned.teacher is not None:
         return assess(model, loop, is_changed=is_changed)
     stopped = replace(model, stop_reason=INTERRUPTED)
@@ -67,7 +67,7 @@ def shrink_and_assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bo
 
 
 def _can_shrink(model: TrainedModel) -> bool:
-    """Return whether the model predicts a row's label, no calibration follows, and the rows fit on the driver."""
+    """Return whether the model predicts one label per row, is not calibrated later, and its rows fit on the driver."""
     info = model.data
     task = model._task
     predicts_rows = task.needs_label and not info.spec.label_position
@@ -98,7 +98,7 @@ def _shrink(model: TrainedModel, loop: FinishedLoop, signals: TrainState) -> tup
 
 
 def _predict_smoothed_constant(model: TrainedModel, train: Rows) -> Array:
-    """Return the baseline's prediction. A class without a training row keeps the probability of half a row."""
+    """Return the baseline's constant prediction, with each class probability at least that of half a row."""
     prediction = predict_constant(model.model, model.data, train.y, train.w)
     floor = 0.5 / len(train.y)
     if not model._task.is_classification or floor <= prediction.min() <= prediction.max() <= 1 - floor:
@@ -119,7 +119,7 @@ def choose_shrinkage(loss: nn.Loss, rows: HeldOut, constant: Array, is_classifie
 
 
 def _choose_scale(loss: nn.Loss, rows: HeldOut, center: Array, errors: float) -> Shrinkage:
-    """Return the scale with the lowest loss, or 1 if its gain is within this many standard errors."""
+    """Return the shrinkage with the lowest loss, or scale 1 if its gain is within `errors` standard errors."""
 
     def sum_losses(scale: float, part: Array | slice = slice(None)) -> float:
         z = center + scale * (rows.z[part] - center)
@@ -134,7 +134,7 @@ def _choose_scale(loss: nn.Loss, rows: HeldOut, center: Array, errors: float) ->
 
 
 def _list_output_layers(model: nn.Model) -> list[str]:
-    """Return the path of the last layer with parameters, or of that layer in each branch that the output sums."""
+    """Return the path of the last trainable layer, or one such path per branch if the output sums branches."""
     paths = [segment.name.rpartition("/")[0] for segment in model.layout.trainable_segments]
     nodes = model.net.nodes if isinstance(model.net, nn.Graph) else ()
     branches = nodes[-1].inputs if nodes and nodes[-1].merge == "add" and nodes[-1].layer is None else ()
@@ -143,7 +143,7 @@ def _list_output_layers(model: nn.Model) -> list[str]:
 
 
 def _scale_output_layers(trained: TrainedModel, x: Array, constant: Array, scale: float) -> Array | None:
-    """Return parameters whose outputs for x are shrunk, or None if the output layers cannot absorb that map."""
+    """Fold the shrinkage into the output layers. Return the parameters, or None if a check on x shows a mismatch."""
     model = trained.model
     params = trained.params.copy()
     views = model.layout.view_by_name(params)

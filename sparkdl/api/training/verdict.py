@@ -54,9 +54,9 @@ def add_verdict(
 ) -> TrainedModel:
     """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged.
 
-    `is_changed` says that the parameters have changed since the last validation, and `divided` that a worker may be
-    unable to hold them all. `compute` replaces the comparison with one that has several observations per row, such as
-    the tokens of an answer, and so needs fewer rows.
+    `is_changed` is true if the parameters have changed since the last validation. `divided` is true if one worker may
+    be unable to hold all parameters. `compute` replaces the default comparison with one that has several observations
+    per row, such as the tokens of an answer, and so needs fewer rows.
     """
     if trained.stop_reason == INTERRUPTED:
         return trained
@@ -217,7 +217,7 @@ def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -
 
 
 def add_warnings(trained: TrainedModel, warnings: Sequence[str]) -> TrainedModel:
-    """Log the warnings, and return the model with them in its verdict."""
+    """Log the warnings, and return the model with the warnings added to its verdict."""
     for warning in warnings:
         log.warning("%s", warning)
     verdict = trained.verdict and replace(trained.verdict, warnings=(*trained.verdict.warnings, *warnings))

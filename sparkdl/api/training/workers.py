@@ -136,7 +136,7 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
 def choose_more_workers(
     cluster: Cluster, task: FitSpec, workload: Workload, workers: int, slots: int, hand_over_s: float
 ) -> int:
-    """Return the best count for the rest of a fit on `slots`, or `workers` if no larger one repays the hand-over."""
+    """Return the best worker count up to `slots` for the rest of a fit, or `workers` if resizing saves no time."""
     most = min(slots, task.training.virtual_workers or slots)
     seconds = _estimate_by_count(replace(cluster, most=most), task, workload)
     best = _find_fewest_near_best(seconds)
@@ -190,7 +190,7 @@ def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: 
 
 
 def _estimate_by_count(cluster: Cluster, task: FitSpec, workload: Workload) -> dict[int, float]:
-    """Estimate the fit's time for an ascending selection of the worker counts that leave each worker enough rows."""
+    """Estimate the fit's seconds for ascending candidate worker counts that leave each worker enough rows."""
     rows_interact = task.training.mixup or (workload.batch_norms and not _can_synchronize(cluster, task))
     limit = workload.batch_size // (AMPLE_ROWS if rows_interact and not task.training.virtual_workers else 1)
     most = max(1, min(cluster.most, limit))
@@ -295,7 +295,7 @@ def _warn_of_few_rows(key: str, rows: float) -> None:
 
 
 def accepts_workers(strategy: Strategy, task: FitSpec, workers: int) -> bool:
-    """Return whether the options of a strategy allow this many workers."""
+    """Return whether a strategy's options are compatible with the worker count `workers`."""
     try:
         get_traits(strategy).check(task, workers)
     except ConfigError:

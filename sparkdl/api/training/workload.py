@@ -58,14 +58,14 @@ class Workload:
         batch_size: Rows in one minibatch of all workers.
         accumulate: Minibatches per update.
         row_s: Time of the forward and backward passes for one row.
-        interpreter_s: Time of a minibatch that does not depend on its rows.
+        interpreter_s: Fixed time per minibatch, independent of its number of rows.
         update_s: Time of the optimizer step without orthogonalization, which every worker repeats.
         gradient_bytes: Size of the gradient that the workers combine.
         inference_s: Time of all validations, and of a teacher's predictions, on one worker.
         batch_norms: Number of layers that normalize with batch statistics.
         shard_bytes: Size of all shards on disk.
         matrix_costs: For each matrix that Muon orthogonalizes, its size times its shorter side.
-        matrix_bytes: Size of those matrices if the ranks may divide them, and otherwise 0.
+        matrix_bytes: Size of the orthogonalized matrices if they can be sharded among the ranks, or else 0.
         longest_row: If minibatches are divided by tokens, the length of their longest row as a multiple of the mean.
     """
 
@@ -99,10 +99,11 @@ class Workload:
         return self.accumulate * minibatch_s + exchange_s + self.update_s + self._estimate_muon_s(workers, exchange)
 
     def calibrate(self, workers: int, exchange: Exchange, step_s: float, busy_share: float) -> Workload:
-        """Return the workload whose update takes the measured `step_s` on `workers`, computing for `busy_share` of it.
+        """Return the workload rescaled so that one update on `workers` takes the measured `step_s`.
 
-        Up to `MAX_SLOWDOWN`, the core is taken to be slower at everything. Any further computation is work on the rows
-        that the count has missed, such as a custom layer's. Only the rows' time shrinks with more workers.
+        `busy_share` is the fraction of `step_s` spent computing. Up to `MAX_SLOWDOWN`, extra time is attributed to a
+        slower core. The remainder is per-row work that the operation count has missed, such as a custom layer's. Only
+        per-row time shrinks with more workers.
         """
         without_rows = replace(self, row_s=0.0)
         busy_s = busy_share * step_s

@@ -1,4 +1,4 @@
-"""Recognizing a column of image files, and choosing how they and their masks are decoded."""
+"""Detection of a column of image files, and the choice of how the images and their masks are decoded."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def describe_images(
 
 
 def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
-    """Return the spec with the region of each image that is scored. A stored model, `known`, keeps its own.
+    """Return the spec with the resize mode and the crop fraction for scoring. `known` supplies a stored model's.
 
     Raises:
         ConfigError: If `crop_fraction` is set, but the features are not images that are resized, or if images
@@ -115,7 +115,7 @@ def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
 
 
 def _revise_guesses(spec: DataSpec, known: DataInfo | None) -> DataSpec:
-    """Let the loss and a stored model overrule a sample, which for a PyTorch module precedes them."""
+    """Revise the guessed decoding options by the loss and a stored model, which a PyTorch import resolves later."""
     options: dict[str, Any] = {}
     for name in ("pixel_range", "palette"):
         stored = getattr(known.spec, name) if known else None
@@ -136,7 +136,7 @@ def _choose_resize(spec: DataSpec, known: DataInfo | None, needs_whole_image: bo
 
 
 def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Rows:
-    """Sample more rows than the `first`, which need not be typical, since rows are often sorted by class."""
+    """Sample evenly spaced rows from a longer prefix than `first`, because rows are often sorted by class."""
     size = len(pickle.dumps([value for row in first for value in row]))
     rows = source.sample_rows(names, max(min(SAMPLE_BYTES * len(first) // size, MAX_SAMPLE_ROWS), FIRST_IMAGES))
     return rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)]
@@ -157,7 +157,7 @@ def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
 
 
 def _read_files(rows: Rows, column: int, read: Callable[[Any], T | None]) -> Iterator[T]:
-    """Yield the results of `read` for the images in a column. Other values are reported when all rows are read."""
+    """Yield the result of `read` for each image in a column. Invalid values are skipped here and reported later."""
     for value in (row[column] for row in rows):
         if isinstance(value, str) and not IMAGE_NAME.fullmatch(value):
             continue

@@ -34,14 +34,14 @@ PATIENCE_SHARE = 0.13  # of the epochs
 
 
 class BaggingDefaults(NamedTuple):
-    """The values that depend on the version of the defaults.
+    """The bagging settings that depend on the defaults version.
 
     Attributes:
-        bags: Default number of networks. With 1, the bags that the user asks for train together as one network.
-        variants: The hyperparameters of the networks after the first, in turn.
+        bags: Default number of networks. If it is 1, user-requested bags train jointly as one network.
+        variants: The hyperparameters that the networks after the first cycle through.
         uses_all_rows: Whether every second network trains on the validation rows too.
         muon: Further arguments of Muon.
-        max_shrunk_rows: Up to this many training rows, the outputs shrink as far as held-out rows demand.
+        max_shrunk_rows: Maximum number of training rows at which the outputs are shrunk against overfitting.
     """
 
     bags: int = 1
@@ -139,7 +139,7 @@ class BaggingRules:
 
     @property
     def _shrinks(self) -> bool:
-        """Whether the fit is a default one, on so few rows that its validation rows may select any epoch."""
+        """Whether to shrink the outputs: the fit has default settings, and too few rows to select an epoch reliably."""
         constraints = self.constraints
         is_default = self._may_bag and not (constraints.budget or constraints.small_batch_setting)
         return is_default and self.info.train_rows <= self._values.max_shrunk_rows

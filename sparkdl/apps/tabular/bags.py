@@ -1,9 +1,7 @@
-"""Bagging: completing a model on a small table with further networks, and joining them into one.
+"""Bagging: training additional networks on a small table, and merging them into one model.
 
-The fit itself trains the first network, with the user's strategy, callbacks and checkpoints.
-
-Callbacks and strategies never see the others. A checkpoint records the number of networks, so that a resumed fit keeps
-it.
+The fit itself trains the first network, with the user's strategy, callbacks and checkpoints. Callbacks and strategies
+never see the additional networks. A checkpoint records the number of networks, so that a resumed fit trains as many.
 """
 
 from __future__ import annotations
@@ -47,11 +45,12 @@ class Bagging(Finisher):
     Attributes:
         bags: Number of separately trained networks in the model.
         rotates_folds: Whether the other networks may train on the validation rows.
-        ancestor: The training data of a bagged model that this one derives from, and that saw such rows.
+        ancestor: The training data of the bagged model that this model was warm-started from, if that model trained on
+            validation rows.
         variants: The hyperparameters of the other networks.
         selects: Whether the model consists of the best variants, instead of the first network and each variant in turn.
         uses_all_rows: Whether every second network trains on all rows, if the folds rotate.
-        backtests: Whether a network from scratch can stand for the model on later rows.
+        backtests: Whether a network trained from scratch can estimate the model's metrics on later rows.
         shrinks: Whether a single network is checked for overfitting, which its few validation rows cannot show.
     """
 

@@ -85,5 +85,5 @@ def _compute_digest(run: object, job: object, network: TrainedNetwork) -> str:
 
 
 def _differs(stored: Any, now: Any) -> bool:
-    """Compare a part of a run's description. As in a checkpoint, a key that a later release has added is no change."""
+    """Return whether a stored part of a run's description has changed, ignoring keys that later releases added."""
     return bool(describe_hyperparameter_changes(stored, now) if isinstance(now, dict) else stored != now)

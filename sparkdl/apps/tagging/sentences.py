@@ -1,4 +1,4 @@
-"""A tagger's examples from a frame or a Parquet file with one word per row. The readers join the rows of CSV files."""
+"""Grouping a frame or a Parquet file with one word per row into sentences. The readers do that for CSV files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sparkdl.data.text.detection import SAMPLE_ROWS
 
 
 def join_word_rows(data: Any, spec: DataSpec) -> Any:
-    """Return one row per sentence if a column numbers the sentences of single words, or else the data as it is."""
+    """Group one-word rows into one row per sentence if the data has a sentence id column, or else return the data."""
     is_path = isinstance(data, str | os.PathLike)
     rows: Any = open_file_dataset(data) if is_path and find_format(data) != "csv" else data
     names = rows.schema.names if hasattr(getattr(rows, "schema", None), "names") else list(getattr(rows, "columns", ()))

@@ -111,7 +111,7 @@ class Tagging(PositionClasses):
 
 @dataclass(frozen=True)
 class StepDecoder(Decoder):
-    """Outputs each row's most probable classes. `rows` are the inputs, whose lengths tell steps from padding."""
+    """Decodes the most probable class of each step. The lengths of the input `rows` tell steps from padding."""
 
     reads_rows = True
 
@@ -157,7 +157,7 @@ class StepDecoder(Decoder):
         return np.fromiter(self._iter_spans(y) if is_raw_text else self._iter_tags(y), object, len(y))
 
     def _iter_tags(self, y: Array) -> Iterator[list[Any]]:
-        """Yield each row's tags, with None for the steps that the network has no room for."""
+        """Yield each row's tags, with None for the steps beyond the network's maximum length."""
         lengths = (~np.isnan(y[..., 0])).sum(axis=1)
         if self.rows is not None and is_list(self.rows.type):
             lengths = measure_lists(self.rows)

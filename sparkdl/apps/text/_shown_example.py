@@ -1,4 +1,4 @@
-"""One training row as a pretrained text or language model reads it, with the learned part between [[ and ]]."""
+"""Formatting one training row as a pretrained text or language model reads it, with the target in [[ and ]]."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_CHARS = 740  # a notebook cell cuts longer lines
 
 
 def format_training_row(fit_spec: FitSpec, shards: Shards, backend: Backend) -> str:
-    """Return a bounded line with a row from the shards, or "" for images."""
+    """Format one training row from the shards as a truncated line, or return "" for images."""
     kind = list_pretrained_features(fit_spec.info)[0].kind
     if isinstance(kind, Chat):
         x, _ = read_first_rows(shards, backend, CHAT_ROWS)

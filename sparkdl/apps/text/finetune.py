@@ -69,7 +69,7 @@ def copy_pretrained_encoder_weights(
 
 
 def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Sequence[str] | None) -> dict[str, Array]:
-    """Return the encoders' weights by the model's parameter names. Raise ConfigError unless they fit the model."""
+    """Return the encoders' weights by the model's parameter names. Raise ConfigError if the architectures differ."""
     prefixes = prefixes or list(find_encoders(model.net, model.in_shape))
     shapes = model.layout.shapes()
     weights = {}
@@ -186,9 +186,9 @@ def fit_output_layer(
 
 
 def select_own_outputs(info: DataInfo, encoder: Encoder, loss: object = None) -> tuple[Array, Array] | None:
-    """Return the weights and the bias of the checkpoint's own head for the fit's classes, or None unless it has all.
+    """Return the weights and the bias of the pretrained head for the fit's classes, or None if it lacks a class.
 
-    Numbered classes say nothing about their meaning, so they match only if they are equally many.
+    Integer classes carry no meaning, so they match only if the head has the same number of classes.
     """
     if (own := encoder.output_layer) is None:
         return None
@@ -207,7 +207,7 @@ def select_own_outputs(info: DataInfo, encoder: Encoder, loss: object = None) ->
 def _compute_output_layer_inputs(
     broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], stride: int, chosen: slice, shard: ShardHandle
 ) -> dict[tuple[int, int], tuple[Array, ...]]:
-    """Compute the output layer's inputs, targets and weights for some batches of a shard's sample, by position."""
+    """Compute the output layer's inputs, targets and weights for the `chosen` batches, keyed by (shard, start)."""
     model, params, info = broadcast.value
     offset = info.get_shard_start_row(shard.part)
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}

@@ -139,7 +139,7 @@ class AnswerDecoder(Decoder):
         return z
 
     def answer_prompts(self, decoder: nn.TextDecoder, p: Params, x: Array) -> tuple[Array, int]:
-        """Return the raw outputs (N, T) for the padded prompts x (N, L), and the number of answers without an end."""
+        """Return the raw outputs (N, T) for the padded prompts x (N, L), and the number of truncated answers."""
         kind = self.kind
         rows = np.flatnonzero(x[:, 0])
         prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]
@@ -174,7 +174,7 @@ class AnswerDecoder(Decoder):
 
 
 def get_chat_kind(spec: DataSpec) -> Chat:
-    """Return the kind of the feature. Raise ConfigError if the network is not a language model."""
+    """Return the feature's `Chat` kind. Raise ConfigError if the network is not a language model."""
     if not isinstance(kind := spec.columns.get(spec.features[0]), Chat):
         raise ConfigError(
             f'The task {NAME!r} needs a language model as the network, such as "HuggingFaceTB/SmolLM2-135M-Instruct". '
@@ -184,7 +184,7 @@ def get_chat_kind(spec: DataSpec) -> Chat:
 
 
 def get_mean_tokens(data: DataInfo) -> tuple[float, ...]:
-    """Return the mean token counts of the training rows: those of the answers, and those of the whole rows."""
+    """Return the mean number of answer tokens and of all tokens per training row."""
     return USUAL_TOKENS if data.target_scale is None else data.target_scale[0]
 
 

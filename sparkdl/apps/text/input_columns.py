@@ -1,4 +1,4 @@
-"""The choice of a finished model's input among the columns of the data, if the user has named none."""
+"""The choice of input columns for a model from `from_pretrained`, if the user has named none."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SAMPLE_ROWS = 100
 
 
 def read_suitable_columns(model: TrainedModel, data: Any, features: Any) -> TrainedModel:
-    """Return the model with the features that suit `data`. Raise DataError unless one column or pair does."""
+    """Return the model bound to `features`, or else to the suitable columns of `data`. Raise DataError if ambiguous."""
     return rename_features(model, DataSpec(features).features if features else _choose_features(model.data, data))
 
 

@@ -36,7 +36,7 @@ class TextInputs(InputRecipe):
     """Reads n-grams and sparse vectors with embedding bags, and fine-tunes pretrained encoders."""
 
     def choose_valid_fraction(self, spec: DataSpec, has_monitored_metric: bool) -> float:
-        """Fine-tuning an encoder trains on all rows unless a metric is monitored."""
+        """Choose the validation fraction. Fine-tuning an encoder holds out no rows unless a metric is monitored."""
         if spec.has_answers:
             return ANSWER_HOLDOUT
         if defaults.has_finetuned_encoder(spec) and not has_monitored_metric:

@@ -34,7 +34,7 @@ MAX_EPOCHS = 15
 
 
 class Pace(NamedTuple):
-    """The least number of small updates, which few rows reach by more epochs, and the rates of AdamW."""
+    """The minimum number of small-batch updates, which small data reaches by more epochs, and AdamW's rates."""
 
     updates: int
     rates: Rates
@@ -51,7 +51,7 @@ MANY_CLASSES = 20
 
 @dataclass(frozen=True)
 class NamedModel(Preset):
-    """The Hub name or the folder of a pretrained model. `args` are those of `config.choices.describe_pretrained`."""
+    """A pretrained model, by Hub name or folder. `config.choices.describe_pretrained` declares the keys of `args`."""
 
     name: str = field(kw_only=True)  # type: ignore[misc]
 

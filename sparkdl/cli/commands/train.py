@@ -120,7 +120,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _declare_columns(config: Config) -> Config:
-    """Give the features of a pretrained model their kind, since the readers must know which columns hold images."""
+    """Declare the column kinds of a pretrained model's features, so that the readers know which columns hold images."""
     if not names_pretrained_model(config.model.name):
         return config
     config = use_stored_base(config)
@@ -148,7 +148,7 @@ def _format_overrides(values: Mapping[str, Any]) -> list[str]:
 
 
 def _load_draft(args: argparse.Namespace) -> Config:
-    """Load the overrides that do not refer to the features, which are not known yet."""
+    """Load a provisional configuration from the overrides that do not depend on the features."""
     data_keys = ("train", "label", "format", "options", "weight", "valid", "defaults_version")
     prefixes = ("training.", "output.", "checkpoint.", *(f"data.{key}" for key in data_keys))
     data = {"features": [""], "task": args.task, "label": needs_label(args) and LABEL}
@@ -159,7 +159,7 @@ def _load_draft(args: argparse.Namespace) -> Config:
 def _describe_overrides(
     args: argparse.Namespace, table: Mapping[str, Any], draft: Config
 ) -> tuple[Selection, DataSpec | None]:
-    """Return what the options and the overrides in `table` have chosen, and the spec of the model to fine-tune."""
+    """Return the `Selection` from the options and the overrides in `table`, and the spec of the model to fine-tune."""
     keys = table.get("data", {})
     model = table.get("model", {})
     given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))

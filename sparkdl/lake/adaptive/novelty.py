@@ -1,4 +1,4 @@
-"""What a sample of the new rows holds that a model has never seen."""
+"""Detection of new classes, tags and input sizes in a sample of the new rows."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ MIN_SHARE = 0.005
 
 
 class Novelty(NamedTuple):
-    """Whether the rows have classes that an update can add, and what only a fit from scratch can take, if anything."""
+    """Whether the new rows have a class that an update can add, and the reason if they need a fit from scratch."""
 
     has_new_class: bool = False
     misfit: str | None = None
 
 
 def find_novelty(model: TrainedModel, rows: pa.Table, given: DataSpec) -> Novelty:
-    """Examine new rows. A size counts as new only if the user's spec, `given`, leaves the shape to the fit.
+    """Check rows for new classes, tags and input sizes. A new size counts only if the user's spec `given` has no shape.
 
     Raises:
         DataError: If a row is invalid for another reason.

@@ -48,15 +48,15 @@ class LastRefit:
 
     Attributes:
         rows: Number of rows in the history at that time.
-        lr: Its learning rate.
-        batch_size: Its batch size.
+        lr: The learning rate of that fit.
+        batch_size: The batch size of that fit.
         ranges: Minimum and maximum of each numeric column.
         empty: Columns without any value.
         failures: Number of later fits from scratch that were worse than an update.
         wait: Number of runs until the next attempt.
-        untyped: Those of `empty` that were not strings. The model cannot read a single string in them.
-        epochs: The epochs that it has trained, or 0 if a release up to 0.6.0 has made the fit.
-        recipe: Its "weight_decay" and "augment", if the recipe of deep networks has chosen its optimizer.
+        untyped: The columns in `empty` that did not have a string type. The model cannot read any string in them.
+        epochs: Number of epochs trained, or 0 if release 0.6.0 or earlier made the fit.
+        recipe: The fit's "weight_decay" and "augment", if the deep network recipe chose its optimizer.
     """
 
     rows: int

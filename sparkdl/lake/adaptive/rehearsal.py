@@ -1,8 +1,8 @@
-"""An update that repeats a part of the last fit from scratch, with its optimizer and its augmentations.
+"""Rehearsal: an update that reuses the optimizer and the augmentations of the last fit from scratch.
 
-Images, sequences and texts need that in every run, because plain steps undo what their recipe has achieved. Any model
-needs it for a new class, whose weights start from random values. The learning rate rises and decays again, and earlier
-rows are rehearsed beside the new ones (Ibrahim et al. 2024, arXiv:2403.08763).
+Models of images, sequences and texts need a rehearsal in every run, because plain steps undo the gains of their recipe.
+Any model needs one for a new class, whose weights start from random values. The learning rate warms up and decays
+again, and earlier rows are replayed beside the new ones (Ibrahim et al. 2024, arXiv:2403.08763).
 """
 
 from __future__ import annotations
@@ -48,14 +48,15 @@ def reads_signals(model: TrainedModel) -> bool:
 
 @dataclass(frozen=True)
 class Rehearsal:
-    """The rows and the settings of one such update.
+    """The row mix and the hyperparameters of one rehearsal update.
 
     Attributes:
         model: The model to update.
-        refit: Facts about its last fit from scratch.
-        sizes: Row count of each remembered partition, oldest first.
+        refit: Facts about the model's last fit from scratch.
+        sizes: Number of rows available for replay from each partition, oldest first.
         fresh: The new partitions.
-        coverage: The share of the history's rows that is remembered. The model forgets the others at a high rate.
+        coverage: The fraction of the history's rows that is available for replay. At a high learning rate, the model
+            forgets the other rows.
     """
 
     model: TrainedModel
@@ -75,7 +76,7 @@ class Rehearsal:
         }
 
     def complete_training(self, training: Training, rows: int) -> Training:
-        """Add the length and the augmentations for an epoch of this many rows, where the user has set none."""
+        """Fill in the batch size, the epochs and the augmentations that the user omitted, for `rows` rows per epoch."""
         if not self.model.model.loss.compared_rows:
             training = apply_defaults(training, batch_size=min(self.refit.batch_size, max(32, rows // MIN_STEPS)))
         shortest = round(MIN_STEPS * min(training.batch_size / rows, 1))
@@ -93,7 +94,7 @@ class Rehearsal:
         return {"lr": N_GRAM_RATE_FACTOR * lr if self._is_linear_on_n_grams else min(lr, MAX_PLAIN_RATE)}
 
     def decay_weights(self) -> Array:
-        """Return the weights to start from, for the optimizer of `choose_optimizer`."""
+        """Return the initial weights of the update: a copy of the model's, shrunk for a linear model on n-grams."""
         params = self.model.params.copy()
         if self._is_linear_on_n_grams:
             params *= 1 - N_GRAM_DECAY * self.coverage

@@ -98,7 +98,7 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
 
 
 def _can_collect(config: Config, model: TrainedModel, rows: Frame, count: int, work: float) -> bool:
-    """Return whether the updates are short, on few values, and the user has not asked to distribute them."""
+    """Return whether updates may run on the driver: they are short and small, and the user requested no workers."""
     if not isinstance(rows, DataFrame) or count * len(rows.columns) > MAX_LOCAL_VALUES:
         return False
     if config.training.workers > 1 or not isinstance(config.strategy, Auto):

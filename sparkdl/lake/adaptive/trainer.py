@@ -180,7 +180,7 @@ class AdaptiveTrainer:
     def _consider_refit(
         self, selection: Selection, state: AdaptiveState, updated: AdaptedModel, lacking: TrainedModel | None
     ) -> AdaptedModel:
-        """Try a fit from scratch if there is a reason, and return the better model. `lacking` lacks a new class."""
+        """Fit from scratch if due, and return the better model. `lacking` is the earlier model if a class is new."""
         assert selection.report.profile is not None
         stale = state.categories.list_stale_columns(updated.model.data)
         reason = state.refit.find_reason(selection.report.profile, _count_rows(selection), stale)
@@ -208,7 +208,7 @@ class AdaptiveTrainer:
         return replace(updated, state=replace(updated.state, refit=state.refit.postpone()))
 
     def _find_objection(self, selection: Selection, model: TrainedModel, other: TrainedModel) -> str:
-        """Describe the comparison on the held-out rows, but only if `model` is probably worse than `other`."""
+        """Return the held-out comparison as text if `model` is probably worse than `other`, or else ""."""
         if not can_compare(model, other):
             return ""
         rules = replace(self._config.evaluation, confidence=REFIT_CONFIDENCE, floor=None, forgetting=None, margin=0.0)

@@ -110,7 +110,7 @@ class Updater:
         return self._update(model, model.params, SINGLE)
 
     def rehearse(self, model: TrainedModel, history_rows: int) -> TrainedModel:
-        """Update one network with the recipe of its last fit from scratch, on a history of this many rows."""
+        """Update one network with the recipe of its last fit from scratch. `history_rows` counts all partitions."""
         coverage = min(sum(self.sizes.values()) / max(history_rows, 1), 1.0)
         given = self.config.training.settings
         refit = replace(self.refit, recipe=None) if given.recipe is False else self.refit
@@ -187,7 +187,7 @@ class Updater:
     def _choose_settings(
         self, model: TrainedModel, name: str, complete: Callable[[Training], Training], optimizer: Mapping[str, Any]
     ) -> dict[str, Any]:
-        """Return the arguments of `fit` for an update, with its `optimizer` keys unless the user has set any."""
+        """Return the arguments of `fit` for an update. `optimizer` applies unless the user has set [optimizer]."""
         config = self.config
         spec = config.data.spec
         monitors = config.training.callbacks or config.checkpoint.keep_best or config.schedule.monitored_metric

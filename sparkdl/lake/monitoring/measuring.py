@@ -267,12 +267,12 @@ def _encode_summaries(columns: Mapping[Key, pa.ChunkedArray], reference: Version
 
 
 def _has_placeholders(images: pa.ChunkedArray) -> bool:
-    """Return whether a column is from a request log, which keeps the word "image" in place of each image."""
+    """Return whether a column holds the request log's placeholder "image" instead of images."""
     return is_text(images.type) and pc.all(pc.equal(images, "image")).as_py() is not False
 
 
 def _to_matrix(lists: pa.ListArray, *, pads: bool) -> Array:
-    """Stack the longest lists, or with `pads` all that are not empty. The other rows are NaN."""
+    """Stack lists into a matrix. Shorter lists become NaN rows, or with `pads` are padded with NO_TAG unless empty."""
     lengths = pc.list_value_length(lists).fill_null(0).to_numpy()
     width = max(1, lengths.max())
     matrix = np.full((len(lists), width), np.nan)

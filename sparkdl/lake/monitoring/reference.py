@@ -32,16 +32,16 @@ ScorerFactory = Callable[[TrainedModel], OutcomeScorer | None]
 
 @dataclass(frozen=True)
 class VersionReference:
-    """A version without its network.
+    """The statistics and the metric of a model version that monitoring compares with. It holds no network.
 
     Attributes:
-        columns: The input columns in its training data.
-        scorer: Its metric, or None if stored predictions and labels do not give one.
+        columns: The distribution of each input column in the version's training data.
+        scorer: Computes the version's metric, or None if stored predictions and labels do not suffice for one.
         has_classes: Whether a prediction holds one probability per class.
-        trained_until: The last partition that it was trained on, if known.
-        held_out: The metric that promoted it and its number of rows, if that is the metric of `scorer`.
-        contents: What the inputs hold whose summaries are among `columns`.
-        is_stand_in: Whether all this describes another version, because the registry lacks the one that was named.
+        trained_until: The last partition that the version was trained on, if known.
+        held_out: The holdout metric at promotion and its number of rows, if `scorer` computes the same metric.
+        contents: The content type of each input whose summary statistics are in `columns`.
+        is_stand_in: Whether the fields describe a substitute version, because the registry lacks the requested one.
     """
 
     columns: Mapping[str, ColumnReference]

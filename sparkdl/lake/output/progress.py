@@ -1,4 +1,4 @@
-"""The hidden folder beside an output, in which an unfinished scoring job keeps its predictions."""
+"""The progress folder: a hidden folder beside the output that stores an unfinished scoring job's predictions."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ PART_ROWS = 32  # fewer rows make a language model's batches inefficient
 
 @dataclass(frozen=True)
 class ScoringJob:
-    """What a repeated command must share with a stopped one to continue it.
+    """The identity of a scoring job. A rerun resumes an interrupted job only if the identities match.
 
     Attributes:
         source: The name of the input. Jobs with different sources may write to one output at the same time.
         model_path: The folder of the model.
-        options: Everything else that changes a row's predictions.
+        options: All other settings that affect a row's predictions.
     """
 
     source: str
@@ -37,7 +37,7 @@ class ScoringJob:
     options: Sequence[object]
 
     def open_progress(self, files: Files, output: str) -> Progress:
-        """Return the job's progress beside the path `output`, and delete that of another model or other options."""
+        """Return the job's progress folder beside `output`. Delete progress made with another model or options."""
         parent, name = posixpath.split(output.rstrip("/"))
         root = posixpath.join(parent, f".{name}.scoring-{_hash_text(self.source)}")
         path = resolve_read_path(self.model_path)
@@ -53,18 +53,18 @@ class ScoringJob:
 
 @dataclass(frozen=True)
 class Progress:
-    """The `folder` of finished predictions. Its parent belongs to the same job."""
+    """The folder with a job's finished predictions. The parent folder also belongs to this job alone."""
 
     files: Files
     folder: str
 
     def delete(self) -> None:
-        """Delete the predictions, because the output is complete."""
+        """Delete the progress folder and its parent. Call this once the output is complete."""
         self.files.delete(posixpath.dirname(self.folder))
 
 
 def warn_not_resumable(output: str, cause: object) -> None:
-    """Say that a job runs without keeping its progress."""
+    """Warn that the job cannot resume after an interruption, because it has no progress folder."""
     log.warning("If this job stops, it cannot continue, because it has no folder beside %s: %s", redact(output), cause)
 
 

@@ -1,8 +1,8 @@
-"""Scoring on Spark that continues where a stopped job ended.
+"""Resumable batch scoring on Spark.
 
-Short tasks write their predictions to the job's progress folder, with a hash of each row's features as the key. A
-repeated job scores only the rows whose key is missing, so a changed row is scored again, whatever the order and the
-files of the input. A join then adds the predictions to the input, and the output's own writer publishes the result.
+Short tasks write their predictions to the job's progress folder, keyed by a hash of each row's features. A rerun scores
+only the rows whose key is missing. Changed rows are therefore scored again, and the input's row order and file layout
+do not matter. A join then adds the predictions to the input, and the output's own writer publishes the result.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ CHANGED_INPUT = "Spark had to read rows again, and the input has changed meanwhi
 
 @dataclass
 class ResumableScoring:
-    """Scores rows for one output, and keeps the predictions of an expensive model until that output is written.
+    """A context manager that scores rows, and stores an expensive model's predictions until the output is written.
 
     Attributes:
         job: The identity of the job.
-        scorer: The model, of which the cost and the feature columns are used.
+        scorer: The model's scorer, which supplies the cost per row and the feature columns.
         score: Appends the prediction columns to rows.
         output: The path or the name of the output.
         table: The output as a table, if it is one.
@@ -86,7 +86,7 @@ class ResumableScoring:
             self._progress.delete()
 
     def run(self, rows: DataFrame, scored: DataFrame) -> DataFrame:
-        """Return the rows of `scored`, which is `score(rows)`. An expensive model runs now, on the missing rows."""
+        """Return the equivalent of `scored`, the lazy `score(rows)`. An expensive model scores the missing rows now."""
         cost = self.scorer.row_cost
         if not cost.is_expensive:
             return scored
@@ -124,7 +124,7 @@ class ResumableScoring:
         return complete.orderBy(ORDER).select(*map(quote_column, scored.columns))
 
     def _open_progress(self, empty: DataFrame) -> Progress | None:
-        """Create the progress folder, or warn and return None unless both Spark and this process can use it."""
+        """Create the progress folder. Warn and return None unless both Spark and this process can access it."""
         spark = empty.sparkSession
         try:
             location = locate(spark, self._find_output_folder(spark))
@@ -141,7 +141,7 @@ class ResumableScoring:
         return progress
 
     def _find_output_folder(self, spark: SparkSession) -> str:
-        """Return the output's path. That of a table which does not exist yet is in the folder of its namespace."""
+        """Return the output's folder. A catalog table that does not exist yet is located in its namespace's folder."""
         if self.table is None or not isinstance(name := self.table.target, str):
             if open_storage_from_options(self.output, self.options) is not None:
                 raise OSError("only the table's writer has the storage settings")
@@ -158,7 +158,7 @@ class ResumableScoring:
 
 
 def _count_tasks(rows: DataFrame, cost: RowCost) -> int:
-    """Measure the work in a job, and return the number of tasks, or 0 if the job is too short to keep progress."""
+    """Run a Spark job to estimate the scoring work. Return the number of tasks, or 0 if too few rows need resuming."""
     sources = {name: (select_sources(rows.columns, [name]) or [name])[0] for name in cost.text_chars}
     count, chars = rows.agg(F.count("*"), F.sum(weigh_rows(cost.rename(sources)))).collect()[0]
     if count < MIN_ROWS:
@@ -170,7 +170,7 @@ def _count_tasks(rows: DataFrame, cost: RowCost) -> int:
 
 
 def _add_keys(rows: DataFrame, features: Sequence[str], cost: RowCost) -> DataFrame:
-    """Add each row's position and key. Equal rows share a key, unless each copy gets a random answer of its own."""
+    """Add each row's position, feature hash and copy number. Duplicates are numbered only if answers are sampled."""
     content = F.to_json(F.struct(*map(quote_column, features)), EXACT_TIMES)
     keyed = rows.select("*", F.monotonically_increasing_id().alias(ORDER), F.unhex(F.sha2(content, 256)).alias(KEY))
     copy = F.row_number().over(Window.partitionBy(KEY).orderBy(ORDER)) - 1 if cost.is_sampled else F.lit(0)
@@ -179,7 +179,7 @@ def _add_keys(rows: DataFrame, features: Sequence[str], cost: RowCost) -> DataFr
 
 @dataclass(frozen=True)
 class _FinishedRows:
-    """The rows of the tasks whose files are in a `folder`. Unlike an accumulator, this works over Spark Connect."""
+    """Counts scored rows from the task files in `folder`. Unlike an accumulator, this works over Spark Connect."""
 
     progress: Progress
     folder: str
@@ -195,7 +195,7 @@ class _FinishedRows:
 
 @contextmanager
 def _count_progress(progress: Progress, missing: DataFrame, tasks: int) -> Iterator[str]:
-    """Yield a new folder for the predictions of the `missing` rows, and report how many of them are done."""
+    """Yield a new folder for the predictions of the `missing` rows, and report the progress while it is written."""
     counts = missing.groupBy(F.pmod(F.hash(KEY, COPY), F.lit(tasks))).count().collect()
     rows_by_task = {row[0]: row[1] for row in counts}
     total = sum(rows_by_task.values())

@@ -1,7 +1,7 @@
-"""Finding the partition and the file of an invalid row.
+"""Finding the lake partition and the file of an invalid row.
 
-A fit numbers the rows by Spark's partitions of a sample. After such an error, the rows are validated again, in ever
-smaller halves of the lake's partitions and then of one partition's files.
+A fit's errors number the rows by Spark partition, which does not locate them in the lake. The rows are therefore
+validated again, bisecting first the lake's partitions and then one partition's files.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Files = tuple[Sequence[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]  # 
 
 @contextmanager
 def attribute_invalid_rows(spec: DataSpec) -> Iterator[None]:
-    """Raise an error about a row, which may come from an executor as text, with the `spec` that has refused the row."""
+    """Convert a DataError about a row, possibly an executor's text, to an InvalidRowsError that carries `spec`."""
     try:
         yield
     except DataError as e:
@@ -58,7 +58,7 @@ def locate_invalid_row(
     read: Callable[[Sequence[str]], DataFrame],
     open_files: Callable[[str], Files | None],
 ) -> DataError:
-    """Return the error with an example that names one of `partitions` and, unless the rows have no files, its file."""
+    """Return the error with its example row located in one of `partitions` and, if the source has files, in a file."""
     summary, _, example = FIRST_POSITION.sub("", str(error)).partition(EXAMPLE)
     place = "one of the run's partitions"
     try:
@@ -95,7 +95,7 @@ def _validate(spec: DataSpec, rows: DataFrame, tasks: int) -> str:
 
 
 def _validate_batches(spec: DataSpec, batches: Iterator[pa.RecordBatch]) -> str:
-    """Describe the first invalid row as a JSON string, which is empty if there is none."""
+    """Return the error text of the first invalid row as a JSON string, which is empty if all rows are valid."""
     start = 0
     for batch in batches:
         storage = resolve_column_storage(spec, batch.schema)

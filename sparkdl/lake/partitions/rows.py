@@ -54,7 +54,7 @@ def sample_partitions(rows: Frame, fractions: Mapping[str, float], salt: str = "
 
 
 def repeat_partitions(rows: Frame, copies: Mapping[str, float], salt: str) -> Frame:
-    """Give each row the number of copies of its partition. A number below 1 is the probability of keeping the row."""
+    """Repeat each row as often as `copies` gives for its partition. A value below 1 is a sampling probability."""
     rows = sample_partitions(rows, copies, salt)
     counts = {value: max(int(count), 1) for value, count in copies.items()}
     if max(counts.values()) == 1:

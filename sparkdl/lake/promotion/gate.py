@@ -51,13 +51,13 @@ class PromotionVerdict:
         slices: Metric values for each group of rows that share a column value, keyed as "column = value".
         unknown: Number of rows skipped because neither version knows their label.
         reasons: Why the candidate must not be promoted. Empty if it passes.
-        contrast: For anomaly detectors that clearly differ in it, the AUC of telling the holdout rows from copies with
-            shuffled columns. It then decides instead of `score`.
+        contrast: For anomaly detectors, the AUC of separating the holdout rows from copies with shuffled columns. It is
+            set only if the versions clearly differ in that AUC, and then decides instead of `score`.
         partitions: Metric values on each holdout partition.
         baseline: The metric of a constant prediction, such as the mean label, if the task has one.
         warnings: Findings that do not prevent a promotion.
-        unit: What the counts in the comparisons count: "rows", "users" or "series".
-        new_classes: The recall of the classes that production lacks, or has not been shown to have learned.
+        unit: The unit of the counts in the comparisons: "rows", "users" or "series".
+        new_classes: The candidate's recall of each class that the production version lacks or has not yet learned.
     """
 
     metric: str
@@ -144,7 +144,7 @@ def evaluate_candidate(
 
 
 def _check_alone(challenger: TrainedModel, holdout: Any, older: Any, config: PromotionRulesConfig) -> PromotionVerdict:
-    """Check a candidate on rows that one of the versions has refused. If that was the candidate, it does so again."""
+    """Check a candidate without a comparison, after a version rejected the rows. Raise if the candidate did."""
     verdict = check_safety(challenger, None, holdout, config, older=older, is_replacement=True)
     warning = "the production version cannot read the held-out rows, so the versions were not compared."
     return replace(verdict, warnings=(*verdict.warnings, warning))
@@ -161,12 +161,12 @@ def check_safety(
     is_replacement: bool = False,
     adds_class: bool = False,
 ) -> PromotionVerdict:
-    """Check a candidate that has learned from newer data, and reject it only if it is clearly or far worse.
+    """Check a candidate that was trained on newer data, and reject it only if it is clearly or far worse.
 
-    A gain on the `fresh` partitions, oldest first, excuses a loss of similar size elsewhere, as after a sudden change.
-    `is_replacement` tells that a production version exists although it cannot be compared, so `champion` is None.
-    `adds_class` tells that the candidate has learned a new class, which costs a little on the others and may be absent
-    from the few held-out rows. The other arguments are those of `evaluate_candidate`.
+    A gain on the `fresh` partitions, oldest first, offsets a loss of similar size elsewhere, as after a sudden drift.
+    `is_replacement` is true if a production version exists but cannot be compared, so that `champion` is None.
+    `adds_class` is true if the candidate has learned a new class, which costs a little accuracy on the other classes
+    and may be absent from the few held-out rows. The other arguments are those of `evaluate_candidate`.
     """
     try:
         evidence = compare_models(challenger, champion, holdout, older, config)
@@ -220,7 +220,7 @@ def apply_safety_rules(
 
 
 def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
-    """Return whether the production version reads only columns of the candidate, and predicts the same things."""
+    """Return whether the production version needs only the candidate's columns, and predicts the same targets."""
     new = challenger.data.spec
     old = champion.data.spec
     describe_view = get_task(challenger.data).describe_view

@@ -1,4 +1,4 @@
-"""The recall of classes that the production version lacks, or has not been shown to have learned."""
+"""The recall of new classes: those that the production version lacks, or has not yet learned."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ MAX_LISTED = 20
 
 
 class ClassRecall(NamedTuple):
-    """How well a model finds one class.
+    """A model's recall of one class.
 
     Attributes:
         label: The class.
-        rows: Number of its rows, or of its pixels in masks.
-        recall: The share of them for which the model predicts the class.
+        rows: Number of rows of the class, or of pixels for masks.
+        recall: The fraction of those rows or pixels for which the model predicts the class.
         others: The accuracy on the other classes.
-        source: "held-out rows" or, if those are too few, "training rows", which flatter the model. Masks have "pixels".
+        source: "held-out rows" or, if too few are held out, "training rows", which overestimate the recall. For masks,
+            "pixels" replaces "rows".
     """
 
     label: Label
@@ -59,7 +60,7 @@ class ClassRecall(NamedTuple):
 
 @dataclass(frozen=True)
 class _Hits(Metric):
-    """The unweighted numbers of correct rows and of all rows, by class."""
+    """A metric that counts the correct rows and all rows of each class, without weights."""
 
     target = "classes"
 
@@ -97,7 +98,7 @@ def list_new_classes(model: TrainedModel, earlier: TrainedModel, recalls: Sequen
 def measure_recalls(
     model: TrainedModel, labels: Sequence[Label], held_out: Frame, trained: Frame | None = None
 ) -> tuple[ClassRecall, ...]:
-    """Measure the recall of up to MAX_LISTED `labels`. A class with too few held-out rows uses the `trained` rows."""
+    """Measure the recall of up to MAX_LISTED `labels`, on `trained` rows for classes with too few `held_out` rows."""
     if not labels:
         return ()
     recalls = _measure(model, labels, held_out, "held-out")

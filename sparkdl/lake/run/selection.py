@@ -82,7 +82,7 @@ class RetrainingDataSource(Protocol):
         """Validate the new rows against the configured limits and the previous model's training statistics."""
 
     def locate_invalid_row(self, error: InvalidRowsError) -> DataError:
-        """Return an error about the rows that were read last, with the partition and the file of an invalid one."""
+        """Return the error with the partition and the file of an invalid row among the rows that were read last."""
 
 
 class OnlyBrokenDataError(DataError):

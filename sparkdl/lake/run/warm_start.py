@@ -235,7 +235,7 @@ def plan_checkpoints(
 
 
 def _is_same_run(files: Files, folder: str, identity: str) -> bool:
-    """Return whether a folder of checkpoints is that of this run, although newer keys have changed the run's hash."""
+    """Return whether a checkpoint folder belongs to this run, although newer keys have changed the run's hash."""
     try:
         *old_data, before = json.loads(files.read_bytes(posixpath.join(folder, IDENTITY)))
     except (OSError, ValueError):

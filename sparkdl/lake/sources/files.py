@@ -93,7 +93,7 @@ class FileSource:
     def open_files(
         self, manifest: Manifest, value: str
     ) -> tuple[list[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]:
-        """Return the files of a partition, and a function that reads some of them."""
+        """Return the files of a partition, and a function that reads a subset of those files."""
         assert manifest.until is not None
         return self._group_by_partition(manifest.until)[value], self._read_files
 

@@ -96,7 +96,7 @@ class SnapshotSource:
     def open_files(
         self, manifest: Manifest, value: str
     ) -> tuple[list[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]:
-        """Return the files of a partition, and a function that reads some of them."""
+        """Return the files of a partition, and a function that reads a subset of those files."""
         assert manifest.until is not None
         snapshot = self._get_snapshot(manifest.version)
         files = group_by_partition(self._lake, manifest.until, snapshot.files)[value]

@@ -55,9 +55,9 @@ class DataProfile:
     """A mergeable data profile: row counts, missing values, extremes, category counts and a numeric sample.
 
     NaN and infinities count as missing. The sample holds all rows of a small dataset. It is drawn by row hash, so
-    duplicates are sampled together and their rate can be estimated. `repeats` is a lower bound on their
-    number. A scalar `label` is also summarized by partition. `contents` says what the columns hold whose summaries
-    are among the numbers.
+    duplicates are sampled together and their rate can be estimated. `repeats` is a lower bound on the number of
+    duplicates. A scalar `label` is also summarized by partition. `contents` gives the content type of each image, list
+    or text column, whose summary statistics count as numeric columns.
     """
 
     def __init__(self, kinds: ColumnNamesByType, *, label: str | None = None) -> None:
@@ -199,7 +199,7 @@ class ReferenceStatistics:
         partitions: Row counts of recent partitions.
         drift: Each column's population stability index in recent runs.
         uniform_labels: Labels that have filled a whole partition, such as the sales of 0 on a holiday.
-        contents: What each column holds whose summaries are among `columns`.
+        contents: The content type of each image, list or text column whose summary statistics are in `columns`.
     """
 
     columns: Mapping[str, ColumnHistogram] = field(default_factory=dict)
@@ -257,7 +257,7 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
 def classify_columns(
     df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool
 ) -> tuple[ColumnNamesByType, dict[str, Content]]:
-    """Return the result of `group_columns_by_type`, and the content of each feature that is summarized."""
+    """Group the columns by how they are profiled. Also return the content type of each image, list or text feature."""
     types = dict(df.dtypes)
     undeclared = [name for name in spec.features if name not in spec.columns]
     sample = sample_strings(df, [name for name in undeclared if types[name] == "string"])
@@ -295,7 +295,7 @@ def classify_columns(
 def _find_content(
     name: str, spark_type: str, kind: Kind | None, spec: DataSpec, sample: pa.Array | None
 ) -> Content | None:
-    """Return what a feature holds, if that has summaries. `sample` has the first rows of an undeclared string."""
+    """Return "image", "list" or "text" for a summarized feature, or else None. `sample` holds its first strings."""
     strings = [] if sample is None else sample.drop_null().to_pylist()
     is_named = spec.features == (name,) and bool(strings) and all(map(IMAGE_NAME.fullmatch, strings))
     is_file = spark_type == "binary" or spark_type.startswith(("struct<bytes:", "struct<origin:", "struct<path:"))
@@ -315,7 +315,7 @@ def profile_rows(
     label: str | None = None,
     contents: Mapping[str, Content] | None = None,
 ) -> DataProfile:
-    """Compute a DataFrame's column statistics, and those of the summaries of the columns in `contents`.
+    """Compute a DataFrame's column statistics, including the summary statistics of the columns in `contents`.
 
     `missing` lists the strings to treat as null. One pass suffices, unless duplicates would bias the sample of a large
     table.
@@ -373,7 +373,7 @@ def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataPro
 def _profile_partition(
     kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch], label: str | None, contents: Mapping[str, Content]
 ) -> str:
-    """Profile batches whose last columns are those of `contents`. Their summaries become the last numbers."""
+    """Profile batches that end with the columns of `contents`, whose summaries are appended to the numeric columns."""
     profile = DataProfile(kinds, label=label)
     position = 2 + len(kinds.numbers) - len(name_summaries(contents))
     for batch in filter(len, batches):

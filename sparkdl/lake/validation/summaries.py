@@ -1,4 +1,4 @@
-"""Numbers that summarize each image, sequence or text, so that checks and the monitor can treat them as columns."""
+"""Summary statistics of each image, list or text, which data checks and monitoring treat as numeric columns."""
 
 from __future__ import annotations
 

@@ -182,11 +182,11 @@ class Recipe(ABC):
         return choose_network_rule(info)
 
     def prefers_large_batches(self, info: DataInfo, given: Training, origin: Origin) -> bool:
-        """Return whether the fit gets large batches, unless a setting suits only small ones."""
+        """Return whether the recipe wants large batches. A setting that needs small batches still overrides that."""
         return self.supports("large batches") and info.train_rows > MANY_ROWS
 
     def adapt_to_large_batches(self, choice: Choice, given: Training, origin: Origin) -> Choice:
-        """Apply the recipe's own rule for large batches, which follows the `BatchRule`. The settings allow Muon."""
+        """Adapt `choice` to large batches after the `BatchRule`. Called only if the settings allow Muon."""
         return choice
 
     def choose(
@@ -200,7 +200,7 @@ class Recipe(ABC):
         return requested
 
     def format_example(self, fit_spec: FitSpec, shards: Shards, backend: Backend) -> str:
-        """Return a line with one training row as the network reads it, or "" without reading a row."""
+        """Format one training row as the network reads it. The default returns "" and reads no data."""
         return ""
 
     @abstractmethod

@@ -64,9 +64,9 @@ class InputRecipe:
     def initialize(
         self, task: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
     ) -> tuple[FitSpec, dict[str, Array], dict[str, Any]]:
-        """Return the fit, the input layers' pretrained weights by name, and metadata for the fit's checkpoints.
+        """Return the `FitSpec`, the input layers' pretrained weights by name, and metadata for the checkpoints.
 
-        `has_weights` says that a stored model's weights are copied afterwards.
+        `has_weights` is true if a stored model's weights will be copied in afterwards.
         """
         return task, {}, {}
 

@@ -123,7 +123,7 @@ class PlainRecipe(Recipe):
 
 @dataclass(frozen=True)
 class NetworkFinisher(Finisher):
-    """Measures BatchNorm's statistics again, and if `shrinks` corrects the overconfidence of a fit on few rows."""
+    """Re-estimates BatchNorm's statistics and, with `shrinks`, corrects overconfidence from training on few rows."""
 
     shrinks: bool
 
