@@ -27,7 +27,8 @@ def initialize_network(task: FitSpec, freeze: Sequence[str]) -> tuple[FitSpec, T
 def train_in_memory(task: FitSpec, run: TrainState, train: Batch, valid: Batch, callbacks: Sequence[Callback]) -> None:
     """Train `run` in place on in-memory rows. `task.info` must describe the rows as one shard.
 
-    Raises TrainingError if the training diverges.
+    Raises:
+        TrainingError: If the training diverges.
     """
     if task.is_weighted:
         task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
