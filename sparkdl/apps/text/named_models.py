@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
 from sparkdl.api.training.presets import Preset
-from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
+from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.apps.text import finetuning_defaults
 from sparkdl.apps.text._shown_example import format_training_row
 from sparkdl.apps.text.few_updates import AdapterRecipe
@@ -27,7 +26,7 @@ from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
-from sparkdl.train import FitSpec, Metric
+from sparkdl.train import FitSpec
 
 BATCH = 16
 MAX_EPOCHS = 15
@@ -110,11 +109,6 @@ class NamedModelRecipe(AdapterRecipe):
 
     def format_example(self, fit_spec: FitSpec, shards: Shards, backend: Backend) -> str:
         return format_training_row(fit_spec, shards, backend)
-
-    def choose_search_metric(
-        self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
-    ) -> tuple[str | None, Metric | None]:
-        return None if varies_loss(searched_keys) else "val_loss", None
 
 
 def _choose_pace(info: DataInfo, origin: Origin) -> Pace:

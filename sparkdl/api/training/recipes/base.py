@@ -203,11 +203,11 @@ class Recipe(ABC):
         """Format one training row as the network reads it. The default returns "" and reads no data."""
         return ""
 
-    @abstractmethod
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
         """Return the name and the metric that rank a search's trials. The name is None if the user must choose."""
+        return None if varies_loss(searched_keys) else "val_loss", None
 
 
 def varies_loss(searched_keys: Collection[str]) -> bool:

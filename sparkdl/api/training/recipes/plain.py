@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,7 +14,7 @@ from sparkdl.api.training.batch_norm import settle_statistics
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.networks import build_network
-from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
+from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.backends import Backend, Shards
@@ -27,10 +27,10 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Decision, Source
-from sparkdl.nn import Loss, Reshape, Sequential
+from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import INTERRUPTED, Metric, Training
+from sparkdl.train import INTERRUPTED, Training
 
 
 @dataclass(frozen=True)
@@ -114,11 +114,6 @@ class PlainRecipe(Recipe):
             shrinks = networks.shrinks_outputs(info, constraints, origin.is_warm_start)
             choice = choice._replace(finisher=NetworkFinisher(shrinks))
         return _scale_inputs(choice, origin, constraints, is_followed)
-
-    def choose_search_metric(
-        self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
-    ) -> tuple[str | None, Metric | None]:
-        return None if varies_loss(searched_keys) else "val_loss", None
 
 
 @dataclass(frozen=True)
