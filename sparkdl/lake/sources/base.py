@@ -12,6 +12,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.tables.scans import LakeFile, sum_file_row_counts
+from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 
@@ -103,6 +104,17 @@ def build_listing(
 
     partitions = tuple(summarize_partition(value, files) for value, files in groups.items())
     return Manifest(kind, lake.type, partitions, lake.since, until, version, has_all_files=has_all_files)
+
+
+def select_unchanged_files(
+    manifest: Manifest, values: Collection[str], groups: Mapping[str, Sequence[LakeFile]], name: str
+) -> list[LakeFile]:
+    """Return the files of the partitions `values`. Raise DataError if a partition differs from its manifest entry."""
+    digests = {p.value: p.digest for p in manifest.partitions}
+    for value in values:
+        if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
+            raise DataError(f"partition {value} of {name} has changed since it was listed. Run the job again.")
+    return [file for value in values for file in groups[value]]
 
 
 def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:

@@ -24,7 +24,7 @@ from sparkdl.data.spark.schema_merge import read_merged
 from sparkdl.data.tables.scans import LakeFile
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import build_listing, group_by_partition, summarize_partition
+from sparkdl.lake.sources.base import build_listing, group_by_partition, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.lake.sources.listing import BINARY_FORMATS, list_files
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
@@ -73,13 +73,8 @@ class FileSource:
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
         groups = self._group_by_partition(manifest.until)
-        digests = {p.value: p.digest for p in manifest.partitions}
-        for value in values:
-            if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
-                raise DataError(
-                    f"partition {value} of {self._root} has changed since it was listed. Run the job again."
-                )
-        return self._read_files([file for value in values for file in groups[value]])
+        files = select_unchanged_files(manifest, values, groups, self._root)
+        return self._read_files(files)
 
     def read_all(self, manifest: Manifest) -> DataFrame:
         assert manifest.until is not None

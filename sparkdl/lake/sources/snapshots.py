@@ -18,7 +18,7 @@ from sparkdl.data.tables.options import to_text_options
 from sparkdl.data.tables.scans import LakeFile, Scannable, reraise_as_data_error, sum_file_row_counts
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import build_listing, group_by_partition, summarize_partition
+from sparkdl.lake.sources.base import build_listing, group_by_partition, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
 
 
@@ -66,17 +66,12 @@ class SnapshotSource:
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
         snapshot = self._get_snapshot(manifest.version)
-        digests = {p.value: p.digest for p in manifest.partitions}
         groups = group_by_partition(self._lake, manifest.until, snapshot.files)
-        for value in values:
-            if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
-                raise DataError(
-                    f"partition {value} of {self._name} has changed since it was listed. Run the job again."
-                )
+        files = select_unchanged_files(manifest, values, groups, self._name)
         schema = to_spark_schema(snapshot.schema, columns)
         if isinstance(schema[self._lake.partition].dataType, TimestampType):
             schema[self._lake.partition].dataType = TimestampNTZType()  # partition values are UTC in every session
-        return self._read_snapshot_files(snapshot, [file for value in values for file in groups[value]], schema)
+        return self._read_snapshot_files(snapshot, files, schema)
 
     def read_all(self, manifest: Manifest) -> DataFrame:
         assert manifest.until is not None
