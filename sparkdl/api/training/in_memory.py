@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -33,11 +34,8 @@ def train_in_memory(task: FitSpec, run: TrainState, train: Batch, valid: Batch, 
     if task.is_weighted:
         task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
     worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
-    try:
-        with np.errstate(all="ignore"):
-            TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
-    finally:
-        worker.close()
+    with closing(worker), np.errstate(all="ignore"):
+        TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
 
 
 @dataclass
