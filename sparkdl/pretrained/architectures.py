@@ -125,7 +125,7 @@ def read_activation(config: Config, key: str, default: str) -> str:
 
 def read_rotation(config: Config, default_base: float = 10_000) -> dict[str, Any]:
     """Return the options of rotary position embeddings, which may have Llama 3's scaling but no other."""
-    rotary = {**config, **(config.get("rope_scaling") or {}), **(config.get("rope_parameters") or {})}
+    rotary = {**config, **(config.get("rope_parameters") or {}), **(config.get("rope_scaling") or {})}
     is_scaled = rotary.get("rope_type") == "llama3"
     require_supported_options(rotary, partial_rotary_factor=1, type="default")
     require_supported_options(rotary, rope_type="llama3" if is_scaled else "default")
@@ -143,7 +143,7 @@ def read_local_attention(
     kinds = config.get("layer_types") or [GLOBAL if each else LOCAL for each in is_global]
     bases = {}
     for kind, base in ((GLOBAL, global_base), (LOCAL, local_base)):
-        rotary = {**(config.get("rope_scaling") or {}), **((config.get("rope_parameters") or {}).get(kind) or {})}
+        rotary = {**((config.get("rope_parameters") or {}).get(kind) or {}), **(config.get("rope_scaling") or {})}
         require_supported_options(rotary, rope_type="default")
         bases[kind] = read_rotation(rotary, base)["rotary_base"]
     for kind in set(kinds) - {GLOBAL}:
