@@ -363,6 +363,20 @@ _BOTTLENECK = nn.Sequential([nn.Conv2D(3, 1), nn.Tanh(), nn.Conv2D(4, 3)])
 _ENCODER = {"width": 4, "depth": 1, "heads": 2, "hidden": 5, "eps": 1e-3}
 _TOKEN_ENCODER = nn.TextEncoder(vocabulary=4, positions=6, pooling="none", **_ENCODER)
 _DECODER = nn.TextDecoder(vocabulary=4, key_heads=1, head_size=2, **_ENCODER)
+_BLOCK_OPTIONS = {
+    "modernbert": {"pre_norm": True, "embedding_norm": True, "norm": "layer_without_bias", "bias": False, "gated": True}
+    | {"learned_positions": False, "windows": (0, 2), "rotary_bases": (100.0, 10.0)},
+    "deberta": {"distance_buckets": 4, "max_distance": 5, "attention_scale": 0.4, "embedding_width": 3},
+    "causal": {
+        "causal": True,
+        "key_heads": 1,
+        "head_size": 4,
+        "head_norms": True,
+        "norm": "rms",
+        "pooling": "lasttoken",
+    }
+    | {"rotary_base": 10.0, "rotary_factors": (2.0,), "rotary_gain": 1.2, "embedding_scale": 2.0},
+}
 _SEGMENT_ENCODER = replace(_TOKEN_ENCODER, pooling="cls", token_types=2, segments=True)
 _OPERATORS = nn.OperatorGraph(
     [Argument("x", (3,))],
@@ -570,6 +584,20 @@ LAYERS = [
         _chats,
         True,
     ),
+    *(
+        LayerCase(
+            f"text_encoder-{name}", replace(_TOKEN_ENCODER, depth=2, lora_rank=1, **options), (6,), _indices, True
+        )
+        for name, options in _BLOCK_OPTIONS.items()
+    ),
+    LayerCase(
+        "text_decoder-gemma",
+        replace(_DECODER, activation="gelu_tanh", output_norms=True, windows=(2,), logit_scale=0.5, residual_scale=0.7),
+        (5,),
+        _chats,
+        True,
+    ),
+    LayerCase("layer_norm-scale", nn.LayerNorm(bias=False), (5,)),
     LayerCase("pair_encoder", nn.PairEncoder(_SEGMENT_ENCODER, 6), (10,), _pairs, discrete=True),
     LayerCase("pair_encoder-separators", nn.PairEncoder(_TOKEN_ENCODER, 6, 2), (10,), _pairs, discrete=True),
     LayerCase("word_encoder", nn.WordEncoder(_TOKEN_ENCODER, 6), (1,), _tokens, discrete=True),

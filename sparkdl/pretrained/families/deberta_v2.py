@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from sparkdl import nn
 from sparkdl.errors import InvalidValueError
@@ -18,13 +19,14 @@ from sparkdl.pretrained.families import bert
 
 EMBEDDINGS = bert.EMBEDDINGS | {"distances": "encoder.rel_embeddings", "distance_norm": "encoder.LayerNorm"}
 BLOCK = bert.BLOCK | {"qkv": "attention.self.query_proj attention.self.key_proj attention.self.value_proj"}
-DEFAULTS = {"layer_norm_eps": 1e-7, "type_vocab_size": 0, "hidden_dropout_prob": 0.1, "position_biased_input": True}
+DEFAULTS: dict[str, Any] = {"layer_norm_eps": 1e-7, "type_vocab_size": 0, "hidden_dropout_prob": 0.1}
+DEFAULTS |= {"position_biased_input": True, "relative_attention": False, "share_att_key": False, "norm_rel_ebd": "none"}
 VERSION_3 = {"relative_attention": True, "share_att_key": True, "norm_rel_ebd": "layer_norm"}
 MIN_BUCKETS = 4
 
 
 def _build(config: Config) -> Network:
-    config = DEFAULTS | {"relative_attention": False, "share_att_key": False, "norm_rel_ebd": "none"} | dict(config)
+    config = DEFAULTS | dict(config)
     size = config["hidden_size"] // config["num_attention_heads"]
     require_supported_options(config, **VERSION_3, attention_head_size=size, embedding_size=config["hidden_size"])
     terms = config.get("pos_att_type") or []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from sparkdl.pretrained.architectures import (
     Config,
     Network,
@@ -29,7 +31,7 @@ OLDER_KEYS = {  # of the model's own code, by the key of transformers that repla
     "max_position_embeddings": "max_trained_positions",  # beyond which that code may scale the rotation
     "rope_theta": "rotary_emb_base",
 }
-DEFAULTS = {"max_position_embeddings": 2048, "hidden_act": "silu"}
+DEFAULTS: dict[str, Any] = {"max_position_embeddings": 2048, "hidden_act": "silu"}
 
 
 def _build(config: Config) -> Network:

@@ -34,7 +34,7 @@ class Chat(PretrainedKind):
     message, and all messages of the role "assistant" are learned. A prediction replaces a final message of that role.
 
     Args:
-        encoder: Hugging Face name or folder of a Llama or Qwen model with a chat template.
+        encoder: Hugging Face name or folder of a language model with a chat template.
         tune: Always "lora".
         revision: Branch, tag or commit of the model. Defaults to the latest.
         head: Always true, because the model is the network.
