@@ -1,4 +1,4 @@
-"""Check the documentation: Python blocks run, TOML blocks are valid configurations and links resolve."""
+"""Check the documentation: examples print what they show, TOML blocks are valid and links resolve."""
 
 from __future__ import annotations
 
@@ -7,15 +7,21 @@ from pathlib import Path
 
 import pytest
 
+from bench.support.plot_cores import read_fits
+from scripts.run_guides import Example, find_examples, mask_values, prepare_folder, replace_outputs, run_example
 from sparkdl.config import from_dict, load
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.versions import tomllib
+from tests.support.spark_processes import environment
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
 PAGES += [ROOT / "CHANGELOG.md", *sorted(ROOT.glob("examples/*.md")), ROOT / "bench" / "README.md"]
 PAGES += sorted(page for page in (ROOT / "docs").rglob("*.md") if "reference" not in page.relative_to(ROOT).parts)
+NOT_GUIDES = {"index.md", "speed.md", "accuracy.md", "upgrading.md", "troubleshooting.md"}
+GUIDES = [ROOT / "README.md", *(page for page in PAGES if ROOT / "docs" in page.parents)]
+GUIDES = [page for page in GUIDES if page.name not in NOT_GUIDES]
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"(?<!`)\[[^\]\[]*\]\(([^)\s]+)\)")
 BASE = {"data": {"train": "x.parquet", "features": ["x"], "label": "y"}, "model": {"name": "mlp"}}
@@ -42,17 +48,86 @@ def test_only_marked_blocks_are_found_at_their_lines() -> None:
     assert blocks(text, "python run") == ["\n\na = 1\n", "\n" * 11 + "d = 3\n"]
 
 
-@pytest.mark.usefixtures("spark")
-@pytest.mark.parametrize("page", pages_with("python run"))
-def test_python_blocks_run_in_order_in_one_namespace(
-    page: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    (tmp_path / "data").symlink_to(ROOT / "data")  # blocks read the shipped data and write beside it
-    (tmp_path / "conf").symlink_to(ROOT / "conf")
-    monkeypatch.chdir(tmp_path)
+def read_examples(page: Path, *kinds: str) -> list[Example]:
+    """List a page's examples of these kinds."""
+    return [example for example in find_examples(page.read_text(encoding="utf-8")) if example.kind in kinds]
+
+
+def pages_with_output(kind: str) -> list[object]:
+    """List the guides that show the output of an example of this kind."""
+    return named([page for page in GUIDES if any(example.output for example in read_examples(page, kind))])
+
+
+def check_examples(page: Path, examples: list[Example]) -> None:
+    """Run examples in one namespace, and compare the form of what they print with that on the page."""
     namespace: dict[str, object] = {"__name__": "__main__"}
-    for block in blocks(page.read_text(encoding="utf-8"), "python run"):
-        exec(compile(block, str(page), "exec"), namespace)
+    for example in examples:
+        printed = run_example(example, page, namespace, environment())
+        if example.output:
+            assert mask_values(printed) == mask_values(example.output[2]), f"Run scripts/run_guides.py {page}"
+
+
+@pytest.fixture
+def _clone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Work in a folder where examples can read the shipped data and write beside it."""
+    prepare_folder(tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.usefixtures("spark", "_clone")
+@pytest.mark.parametrize("page", pages_with("python run"))
+def test_python_blocks_run_in_order_in_one_namespace(page: Path) -> None:
+    check_examples(page, read_examples(page, "python run"))
+
+
+@pytest.mark.usefixtures("spark", "_clone")
+@pytest.mark.parametrize("page", pages_with_output("python"))
+def test_examples_with_large_dependencies_print_what_they_show(page: Path) -> None:
+    examples = [example for example in read_examples(page, "python") if example.output]
+    if any("import torch" in example.code for example in examples):
+        pytest.importorskip("torch")
+    check_examples(page, examples)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_clone")
+@pytest.mark.parametrize("page", pages_with_output("bash"))
+def test_commands_print_what_they_show(page: Path) -> None:
+    check_examples(page, [example for example in read_examples(page, "bash") if example.output])
+
+
+@pytest.mark.parametrize("page", named(GUIDES))
+def test_first_example_of_a_guide_shows_its_output(page: Path) -> None:
+    output = find_examples(page.read_text(encoding="utf-8"))[0].output
+    assert output is not None, "Add a `text output` block, and run scripts/run_guides.py."
+    assert output[2].strip(".\n")
+    assert not re.search(r"(?<![\w.])/\w+/", output[2]), "An output must not hold an absolute path."
+
+
+def test_an_output_is_replaced_by_that_of_its_example(tmp_path: Path) -> None:
+    page = "```python\nprint(1)\n```\n```text output\n{}```\n```bash\nseq 5\n```\n\n```text output\n...\n{}```\n"
+    text = page.format("", "a\nb\n")
+    outputs = {example.output: run_example(example, tmp_path, {}, environment()) for example in find_examples(text)}
+    assert replace_outputs(text, outputs) == page.format("1\n", "4\n5\n")
+
+
+@pytest.mark.parametrize(
+    ("other", "has_same_form"),
+    [
+        ("{'loss': 1.5e-05}\n+-----+\n|12,000|\n\"It's\"", True),
+        ("{'error': 0.25}\n+--+\n| -3|\n'A pub'", False),
+        ("{'loss': nan}\n+--+\n| -3|\n'A pub'", False),
+        ("{'loss': 0.25}\n+--+\n| -3|", False),
+    ],
+)
+def test_only_values_are_masked(other: str, has_same_form: bool) -> None:
+    assert (mask_values(other) == mask_values("{'loss': 0.25}\n+--+\n| -3|\n'A pub'")) == has_same_form
+
+
+def test_readme_describes_the_plotted_times() -> None:
+    (caption,) = re.findall(r"!\[(.*)\]\(docs/images/cores.png\)", (ROOT / "README.md").read_text(encoding="utf-8"))
+    fits = read_fits((ROOT / "docs" / "speed.md").read_text(encoding="utf-8"))
+    assert re.findall(r"from (\S+) to (\d[\d,]*)", caption) == [tuple(f"{s:,.0f}" for s in fit.call_s) for fit in fits]
 
 
 @pytest.mark.parametrize("page", pages_with("toml"))
