@@ -116,6 +116,25 @@ def add_prefix_space(definition: str) -> str:
     return str(tokenizer.to_str())
 
 
+def fit_to_embeddings(definition: str, vocabulary: int) -> str:
+    """Return a tokenizer.json without the special tokens that the model does not embed, such as Gemma's for images.
+
+    Raise ValueError if any other token has no embedding.
+    """
+    if (size := _parse_definition(definition).get_vocab_size()) <= vocabulary:
+        return definition
+    content = json.loads(definition)
+    content["added_tokens"] = [
+        each for each in content["added_tokens"] if each["id"] < vocabulary or not each["special"]
+    ]
+    if _parse_definition(definition := json.dumps(content)).get_vocab_size() > vocabulary:
+        raise InvalidValueError(
+            f"the tokenizer has {size:,} tokens, but the model embeds only {vocabulary:,}. The tokenizer and the "
+            "weights must come from the same model"
+        )
+    return definition
+
+
 def add_tokens_to_definition(definition: str, added: list[Options]) -> str:
     """Return the content of a tokenizer.json with further added tokens."""
     tokenizer = _parse_definition(definition)

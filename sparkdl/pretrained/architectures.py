@@ -78,7 +78,7 @@ class Architecture(NamedTuple):
         processor: The class of the tokenizer or the image processor, if the model's files name none.
         settings: A regular expression of the keys in config.json that `build` applies or checks, or that have no
             effect. Any other key that suggests arithmetic must be switched off; see `registry.check_config`.
-        is_strict: Whether that rule applies. Families of sparkdl 0.7.0 keep ignoring unknown keys.
+        is_strict: Whether that rule applies. It does not where programs rely on a release that ignored such keys.
         unused: A regular expression of further tensors that only pretraining uses.
         rename: Maps a tensor's name in another checkpoint format to the name that `build` uses.
         adapt_tensors: Fits config.json and the tensors to an image size, in place.

@@ -28,10 +28,10 @@ from sparkdl.pretrained._tokenizer_config import (
     add_prefix_space,
     build_definition,
     build_legacy_definition,
+    fit_to_embeddings,
 )
 from sparkdl.pretrained.adapters import describe_adapted_model, merge_adapter
 from sparkdl.pretrained.architectures import Architecture
-from sparkdl.pretrained.chat import load_tokenizer
 from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.encoder import Encoder
 from sparkdl.pretrained.families.llama import EMBEDDINGS, OUTPUTS
@@ -185,8 +185,7 @@ def _load_language_model(
                 f"{format_bytes(free)} is available. Raise spark.driver.memoryOverhead, or choose a smaller model."
             )
     definition, chat_configs = read_chat_files(source, configs[CONFIG])
-    if (size := load_tokenizer(definition).get_vocab_size()) > net.vocabulary:
-        raise InvalidValueError(f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
+    definition = fit_to_embeddings(definition, net.vocabulary)
     tensors = source.read_weights()
     if net.tied and EMBEDDINGS in tensors:  # an adapter may change only one of the two
         tensors.setdefault(OUTPUTS, tensors[EMBEDDINGS])
@@ -249,14 +248,15 @@ def _read_text_encoder(
     """Build a text encoder without weights, and add the files of its tokenizer and pooling to `configs`."""
     has_own_pooling = heads.get_layout(configs[CONFIG], head) is None
     configs |= _sentence_config.read_configs(source) if has_own_pooling else {}
+    if body.causal and _sentence_config.MODULES not in configs:
+        log.warning(
+            "%s has no modules.json, so its embedding is the mean of its tokens. Models such as Qwen3-Embedding need "
+            "the last token; save them with sentence-transformers",
+            source.name,
+        )
     prompt = _sentence_config.choose_prompt(configs, prompt, body.width)
     tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length, head)
-    tokenizer = replace(tokenizer, prompt=prompt)
-    if (size := tokenizer.vocabulary_size) > body.vocabulary:
-        raise InvalidValueError(
-            f"the tokenizer has {size:,} tokens, but the model embeds only {body.vocabulary:,}. The tokenizer and the "
-            "weights must come from the same model"
-        )
+    tokenizer = replace(tokenizer, prompt=prompt, definition=fit_to_embeddings(tokenizer.definition, body.vocabulary))
     if has_own_pooling:
         body = replace(body, **_sentence_config.build_output_arguments(configs, tokenizer._count_prompt_tokens()))
     if head:  # the values of a unit vector are too small for the learning rate of an output layer

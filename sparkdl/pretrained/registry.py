@@ -21,7 +21,10 @@ ARITHMETIC = re.compile(  # in the name of a key, which then probably changes th
     "rope|rotary|alibi|relative|softcap|scal|multiplier|expert|moe_|window|layer_types|bias|norm|causal|bidirectional"
     "|parallel|quantiz|conv_|clip_qkv|sink|_act$|_activation$|^activation_|embedding_size|head_(size|dim)"
 )
-IMPORTER = "load the model with transformers, and pass that torch.nn.Module to sparkdl.fit"
+IMPORTER = (
+    "Most classifiers and encoders also work with the PyTorch importer: load the model with transformers, and pass "
+    "that torch.nn.Module to sparkdl.fit"
+)
 GENERATOR = re.compile("CausalLM|LMHead|ConditionalGeneration")
 
 
@@ -69,11 +72,9 @@ def check_config(config: Config) -> None:
     try:
         _check_family(config)
     except ValueError as e:
-        if GENERATOR.search(str(config.get("architectures"))):
-            raise InvalidValueError(f"{str(e).rstrip('.')}. The PyTorch importer cannot generate text either") from e
-        raise InvalidValueError(
-            f"{str(e).rstrip('.')}. To train and score it with the PyTorch importer, {IMPORTER}"
-        ) from e
+        is_generator = GENERATOR.search(str(config.get("architectures")))
+        advice = "The PyTorch importer cannot generate text" if is_generator else IMPORTER
+        raise InvalidValueError(f"{str(e).rstrip('.')}. {advice}") from e
 
 
 def _check_family(config: Config) -> None:
@@ -99,5 +100,5 @@ def _check_family(config: Config) -> None:
         if value and ARITHMETIC.search(key) and not re.fullmatch(family.settings, key):
             raise InvalidValueError(
                 f"{key}={value!r} in config.json is not supported for the type {config['model_type']}. If the setting "
-                "has no effect, remove it from a copy of the model. Choose another model otherwise"
+                "has no effect, remove it from a copy of the model. Otherwise choose another model"
             )

@@ -27,7 +27,7 @@ class TextDecoder(PackedTransformer):
     The input holds token IDs plus one, followed by zeros. A negative ID marks a token of an answer. The output is the
     cross-entropy of each such token, given the tokens before it, and 0 elsewhere. Leading tokens that the samples have
     in common, such as a system prompt, are computed once. The arguments not listed here are those of
-    `TransformerOptions`, without the ones for pooling and relative distances.
+    `TransformerOptions`, with Llama's defaults. `causal` and the arguments for pooling and distances do not apply.
 
     Shapes: input and output (N, L).
 

@@ -21,7 +21,7 @@ LORA_SCALE = 2.0  # alpha / rank
 
 @dataclass(frozen=True, kw_only=True)
 class TransformerOptions(Layer):
-    """The arguments of `TextEncoder`, `TextDecoder` and `VisionTransformer`. The defaults give BERT's block.
+    """The arguments of `TextEncoder`, `TextDecoder` and `VisionTransformer`. `TextEncoder` has these defaults.
 
     Args:
         width: Size of a token's hidden state.
@@ -54,7 +54,7 @@ class TransformerOptions(Layer):
         key_heads: Number of heads of the keys and the values. It must divide `heads`, which is the default.
         head_size: Size of each head. 0 means `width / heads`.
         causal: Whether a token attends only to itself and to earlier tokens.
-        windows: For each block, the distance from which on tokens do not attend to each other, or 0 for no limit.
+        windows: Each block's sliding window: a token attends to those less than this far away. 0 means no limit.
         rotary_base: Base of the frequencies of rotary position embeddings, or 0 for no rotation.
         rotary_bases: A `rotary_base` for each block, if the blocks differ.
         rotary_scaling: Llama 3's factor, low and high frequency factors, and original length, if any.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from sparkdl.pretrained.architectures import (
     Config,
     Network,
@@ -28,14 +26,18 @@ OLDER_KEYS = {  # of the model's own code, by the key of transformers that repla
     "num_attention_heads": "n_head",
     "intermediate_size": "n_inner",
     "layer_norm_eps": "layer_norm_epsilon",
-    "max_position_embeddings": "max_trained_positions",  # beyond which that code may scale the rotation
     "rope_theta": "rotary_emb_base",
 }
-DEFAULTS: dict[str, Any] = {"max_position_embeddings": 2048, "hidden_act": "silu"}
+TRAINED_POSITIONS = 2048
 
 
 def _build(config: Config) -> Network:
-    config = DEFAULTS | {key: config[old] for key, old in OLDER_KEYS.items() if config.get(old)} | dict(config)
+    config = {key: config[old] for key, old in OLDER_KEYS.items() if config.get(old)} | {"hidden_act": "silu", **config}
+    # Dynamic scaling changes the rotation only beyond the trained positions, so texts end there.
+    limits = config.get("max_position_embeddings"), config.get("max_trained_positions")
+    config["max_position_embeddings"] = min(each or TRAINED_POSITIONS for each in limits)
+    if (config.get("rope_parameters") or {}).get("rope_type") == "dynamic":
+        config["rope_parameters"] = config["rope_parameters"] | {"rope_type": "default"}
     size = config["hidden_size"] // config["num_attention_heads"]
     require_supported_options(
         config, activation_function="swiglu", rotary_emb_fraction=1, scale_attn_weights=True, head_dim=size

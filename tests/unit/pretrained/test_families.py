@@ -11,11 +11,13 @@ import sparkdl
 from sparkdl import nn, pretrained
 from sparkdl.data.text import encoders
 from sparkdl.errors import ConfigError
+from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.registry import check_config, get_family
+from sparkdl.pretrained.source import ModelSource
 from tests.support.families import DEBERTA, ROWS, SIZES, TOKENS, write_family
 from tests.support.pretrained import GOLDEN, TEXTS, WORDS
 
-pytest.importorskip("tokenizers")
+tokenizers = pytest.importorskip("tokenizers")
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -88,6 +90,35 @@ def test_older_configurations_give_the_blocks_of_the_published_models():
     config = describe("gemma3_text", sliding_window_pattern=2, sliding_window=8, rope_local_base_freq=50.0)
     net, _ = get_family(config).build(config)
     assert (net.windows, net.rotary_bases, net.tied) == ((8, 0), (50, 1e6), True)
+
+
+def test_dynamic_scaling_ends_at_the_trained_length():
+    rotation = {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1000.0}
+    config = NOMIC | {"max_position_embeddings": 8192, "rope_parameters": rotation}
+    check_config(config)
+    assert get_family(config).build(config) == get_family(NOMIC).build(NOMIC)
+
+
+@pytest.mark.parametrize(("family", "head"), [("bert", ""), ("llama", "answers")])
+@pytest.mark.parametrize("is_special", [True, False])
+def test_only_a_special_token_may_lack_an_embedding(family, head, is_special, tmp_path):
+    folder = shutil.copytree(GOLDEN / family, tmp_path / family)
+    backend = tokenizers.Tokenizer.from_file(str(folder / "tokenizer.json"))
+    backend.add_tokens([tokenizers.AddedToken("<image>", special=is_special)])
+    backend.save(str(folder / "tokenizer.json"))
+    if is_special:
+        encoder = load_from_source(ModelSource(str(folder), None), head=head)
+        assert encoder.processor(["my <image>"]).max() <= encoder.net.vocabulary
+    else:
+        with pytest.raises(ConfigError, match="embeds only"):
+            load_from_source(ModelSource(str(folder), None), head=head)
+
+
+def test_a_causal_encoder_without_pooling_is_reported(tmp_path, caplog):
+    folder = shutil.copytree(GOLDEN / "llama", tmp_path / "llama")
+    (folder / "config.json").write_text((folder / "config.json").read_text().replace("ForCausalLM", "Model"))
+    assert pretrained.load(folder).encode(["my card"]).shape == (1, 64)
+    assert "mean of its tokens" in caplog.text
 
 
 def test_long_rope_ends_at_the_original_length():
