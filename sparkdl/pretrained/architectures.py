@@ -52,6 +52,7 @@ class Layout(NamedTuple):
         norm: The LayerNorm without bias after the activation, if any.
         is_in_encoder: Whether the encoder's prefix comes before the name `hidden`.
         serves_taggers: Whether a tagger has the same modules, instead of only the output layer "classifier".
+        is_probed: Whether a new output layer for few classes starts from a linear probe, instead of small weights.
     """
 
     pooling: str = "cls"
@@ -62,6 +63,7 @@ class Layout(NamedTuple):
     norm: str = ""
     is_in_encoder: bool = False
     serves_taggers: bool = False
+    is_probed: bool = True
 
 
 class Architecture(NamedTuple):

@@ -24,7 +24,7 @@ TYPED_LABELS = "sparkdl_labels"  # in config.json, because id2label turns number
 SINGLE_LABEL = "single_label_classification"  # like the next two, a `problem_type`
 MULTI_LABEL = "multi_label_classification"
 REGRESSION = "regression"
-INITIAL_STD = 0.02  # of a hidden layer that the checkpoint lacks
+INITIAL_STD = 0.02  # of a head's layer that the checkpoint lacks
 
 
 class OutputLayer(NamedTuple):

@@ -36,6 +36,7 @@ PROBE_ROWS = 20_000  # most rows whose features the driver collects
 # If a pretrained model is the network, a short probe starts the fit as well as a long one.
 MIN_PROBE_ROWS = 500
 ROWS_PER_OUTPUT = 25
+MANY_CLASSES = 20  # a short fit cannot learn an output layer for so many from small weights
 ROUND_ROWS = 250  # of each shard between two updates of the progress
 MAX_ROUNDS = 20
 
@@ -152,7 +153,8 @@ def fit_output_layer(
     """Fit the final Dense layer in place on the pretrained encoders' outputs (linear probing), if it is trainable.
 
     A checkpoint's own output layer is kept instead if it predicts the fit's classes.
-    The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054).
+    The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054), except
+    in a family whose head says otherwise.
     """
     model = task.model
     head = find_linear_head(task.model.net)
@@ -168,6 +170,13 @@ def fit_output_layer(
         label = task.info.spec.label_name
         log.warning("the head of %s predicts %s, so a new head is trained for %r", encoders[0].name, old, label)
     if len(model.out_shape) != 1:
+        return
+    from sparkdl.pretrained import heads
+
+    layout = heads.get_layout(encoders[0].configs["config.json"], encoders[0].head)
+    if layout and not layout.is_probed and 0 < len(task.info.classes) < MANY_CLASSES:
+        W = views[f"{head}W"]
+        W[...] = np.random.default_rng(task.training.seed).normal(0, heads.INITIAL_STD, W.shape)
         return
     limit = min(PROBE_ROWS, max(MIN_PROBE_ROWS, ROWS_PER_OUTPUT * model.out_shape[0]))
     stride = math.ceil(task.info.train_rows / (limit if encoders[0].head else PROBE_ROWS))

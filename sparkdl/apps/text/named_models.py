@@ -12,7 +12,7 @@ from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.apps.text import finetuning_defaults
 from sparkdl.apps.text._shown_example import format_training_row
 from sparkdl.apps.text.few_updates import AdapterRecipe
-from sparkdl.apps.text.finetune import select_own_outputs
+from sparkdl.apps.text.finetune import MANY_CLASSES, select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import EPOCHS, Rates, fill_finetuning_defaults
 from sparkdl.apps.text.language_models import LanguageModelRecipe
 from sparkdl.apps.text.networks import build_named_model
@@ -45,7 +45,6 @@ NEW_TAGGER = Pace(250, Rates(2e-3, 2.5e-4, 1e-2, scales_lora=True))
 MUON_RATES = Rates(lora=0.007, others=0.003, scales_lora=True)
 # With more to learn from each row, a fit underfits at those rates.
 HIGH_MUON_RATES = Rates(lora=0.01, others=0.03, scales_lora=True)
-MANY_CLASSES = 20
 
 
 @dataclass(frozen=True)

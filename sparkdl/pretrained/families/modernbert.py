@@ -60,6 +60,8 @@ def _describe_classifier(config: Config) -> Layout:
         has_bias=bool(config.get("classifier_bias")),
         norm="head.norm",
         serves_taggers=True,
+        # A probe memorizes the features of the masked language model, and fine-tuning then ends at a higher error.
+        is_probed="ModernBertForMaskedLM" not in (config.get("architectures") or ()),
     )
 
 

@@ -186,6 +186,21 @@ def test_only_fine_tuning_shortens_the_default_length(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("auto_class", "classes", "is_probed"),
+    [("AutoModelForMaskedLM", 2, False), ("AutoModelForMaskedLM", 20, True), ("AutoModel", 2, True)],
+)
+def test_only_few_classes_on_the_masked_language_model_skip_the_probe(auto_class, classes, is_probed, tmp_path, caplog):
+    pytest.importorskip("transformers")
+    write_family(ROWS["modernbert"], tmp_path, auto_class)
+    rows = pd.DataFrame({"x": [f"card {i}" for i in range(40)], "y": [f"c{i % classes}" for i in range(40)]})
+    with caplog.at_level("INFO", "sparkdl"):
+        sparkdl.fit(rows, str(tmp_path), label="y", features=["x"], **QUIET)
+    assert ("fitting the output layer" in caplog.text) == is_probed
+    assert "does not use" not in caplog.text
+
+
+@pytest.mark.long
 def test_a_quantized_encoder_keeps_its_rotation_when_it_is_stored(tmp_path):
     encoder = pretrained.load(write("modernbert", tmp_path)).quantized()
     assert encoder.is_quantized
