@@ -64,7 +64,7 @@ def get_product_helpers() -> tuple[Executor, int] | None:
 
 
 def get_blas_substitutes() -> tuple[Executor, int] | None:
-    """Return a pool and the BLAS's thread count, for products that the BLAS lacks. None if it has one thread."""
+    """Return a thread pool and its size for non-BLAS products such as int8, or None if the BLAS has one thread."""
     return None if is_blas_single_threaded() else _create_blas_substitutes(os.getpid())
 
 
@@ -79,9 +79,9 @@ def _create_blas_substitutes(pid: int) -> tuple[Executor, int]:
 def run_in_parts(
     function: Callable[[int, int], T], size: int, multiple: int, helpers: tuple[Executor, int], threads: int
 ) -> list[T]:
-    """Cut range(size) at multiples, and call `function(start, stop)` for each part in one of at most `threads` threads.
+    """Split range(size) at multiples of `multiple`, and return `function(start, stop)` of each part, run in parallel.
 
-    The helpers treat subnormal numbers as the calling thread does.
+    `helpers` is a thread pool and its size. At most `threads` threads run, with the caller's flush-to-zero mode.
     """
     pool, most = helpers
     threads = min(threads, most)

@@ -95,7 +95,7 @@ def _request_tiles() -> bool:
 
 @functools.cache
 def _verify_tiles() -> bool:
-    """Return whether a product on the tiles has the bits of its emulation. Warn if it does not."""
+    """Return whether a test product on the AMX tiles is bitwise identical to its emulation. Warn otherwise."""
     try:
         is_exact: bool = import_kernels("sparkdl.ops.fast.matmul").matches_amx_emulation()
     except KernelError as error:

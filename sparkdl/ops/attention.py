@@ -87,7 +87,7 @@ def windowed_attention(
 ) -> list[tuple[slice, slice, Array]]:
     """Compute self-attention between tokens less than `window` apart, in time proportional to the window.
 
-    With `for_backward`, return the queries, the keys and the attention probabilities of each block of queries.
+    With `for_backward`, return (query slice, key slice, probabilities) for each block of queries, and otherwise [].
     """
     blocks = []
     positions = np.arange(q.shape[2])

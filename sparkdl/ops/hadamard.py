@@ -22,7 +22,7 @@ BLOCK = 64
 
 @dataclass(frozen=True, eq=False)
 class RotatedInt8Matrix(Int8Matrix):
-    """The quantized H' W of weights W (K, M), which multiplies like W."""
+    """The Hadamard-rotated weights H' W in int8, for W (K, M). A product rotates x too, and so approximates x @ W."""
 
     @classmethod
     def quantize(cls, W: Array) -> Self:
@@ -38,9 +38,9 @@ class RotatedInt8Matrix(Int8Matrix):
 
 @dispatch_to("sparkdl.ops.fast.hadamard")
 def rotate_blocks(x: Array) -> Array:
-    """Return x H for x (R, K), which is its own inverse.
+    """Return x H for x (R, K), where the Hadamard rotation H is its own inverse.
 
-    H mixes each 64 evenly spaced values, or as many as the largest power of two that divides K.
+    H mixes groups of gcd(K, 64) evenly spaced values.
     """
     size = int(np.gcd(x.shape[1], BLOCK))
     return np.asarray(_build_hadamard(size, x.dtype) @ x.reshape(len(x), size, x.shape[1] // size)).reshape(x.shape)

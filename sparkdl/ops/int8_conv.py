@@ -39,7 +39,7 @@ def is_faster_in_int8(in_shape: Shape, filters: int, win: Window) -> bool:
 
 @contextmanager
 def isolate_rows(weights: Iterable[object]) -> Iterator[None]:
-    """Let a network with int8 filters among its `weights` round a row alike in every batch, inside a `with` block.
+    """Make float matrix products batch-invariant in a `with` block, if `weights` include int8 convolution filters.
 
     Quantization would otherwise enlarge the rounding differences of the float layers to whole steps.
     """

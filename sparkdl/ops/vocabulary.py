@@ -21,7 +21,7 @@ def iter_logits(h: Array, table: Array) -> Iterator[tuple[slice, Array]]:
 
 
 def iter_token_losses(h: Array, table: Array, targets: Array) -> Iterator[tuple[slice, Array, Array]]:
-    """Yield slices of the states, the cross-entropy (rows,) of their target tokens, and its gradient by the logits."""
+    """Yield (row slice, cross-entropy (rows,), logit gradient (rows, V)) for chunks of the hidden states h (T, D)."""
     for rows, z in iter_logits(h, table):
         chosen = np.arange(len(z)), targets[rows]
         z -= z.max(axis=1, keepdims=True)

@@ -21,7 +21,9 @@ TRIAL_CHAT = ({"role": "user", "content": "Why?"}, {"role": "assistant", "conten
 
 
 def read_chat_files(source: ModelSource, config: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the content of tokenizer.json, and the configurations by file name, with the template and all stops.
+    """Read a language model's tokenizer.json, and its tokenizer and generation configurations by file name.
+
+    The configurations include the chat template and the IDs of all stop tokens.
 
     Raises:
         ValueError: If the model has no tokenizer.json, or no usable chat template.
@@ -56,7 +58,7 @@ def build_chat_format(definition: str, configs: Mapping[str, Any]) -> ChatFormat
 
 
 def _fix_date(template: str) -> str:
-    """Replace each call of the clock by TEMPLATE_DATE, unless the template has its own date for a missing clock."""
+    """Replace a chat template's `strftime_now` calls by TEMPLATE_DATE, unless the template has a fallback date."""
     if re.search(r"strftime_now\s+is\b", template):
         return template
     return CLOCK_CALL.sub(lambda call: call[1] + TEMPLATE_DATE.strftime(call[2]) + call[1], template)

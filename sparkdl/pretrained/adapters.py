@@ -32,7 +32,7 @@ HEAD_CLASSES = {"SEQ_CLS": "ForSequenceClassification", "TOKEN_CLS": "ForTokenCl
 
 
 def describe_adapted_model(adapter: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what an adapter changes in config.json. Raise ValueError for a variant that is not applied."""
+    """Return the config.json overrides that a PEFT adapter implies. Raise ValueError for an unsupported variant."""
     used = {key: value for key, value in adapter.items() if value and not KNOWN_KEYS.fullmatch(key)}
     free = ["init_lora_weights"] * (used.get("init_lora_weights") in PLAIN_STARTS)
     _check_keys(used, ADAPTER_CONFIG, free, {"peft_type": "LORA"}, "Pass the model after PEFT's merge_and_unload")
@@ -41,7 +41,7 @@ def describe_adapted_model(adapter: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def merge_adapter(source: ModelSource, tensors: dict[str, Array], rename: Callable[[str], str] = str) -> None:
-    """Apply the source's adapter, if any, to `tensors` in place. `rename` gives a checkpoint's tensor its key there."""
+    """Merge the source's LoRA adapter, if any, into `tensors` in place. `rename` maps stored names to their keys."""
     adapter = source._adapter
     stored = source.read_weights(folder="adapter_") if adapter else {}
     stored = {name.removeprefix(PREFIX): value for name, value in stored.items()}

@@ -1,4 +1,4 @@
-"""What a module in `families/` declares, and the helpers with which it reads a transformers configuration."""
+"""The `Architecture` that each module in `families/` declares, and helpers that read a transformers config.json."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ TEMPLATE_DEFAULTS = {  # which make transformers render a template as `ChatForma
 
 
 def describe_generation(configs: Config, max_new_tokens: int, temperature: float) -> dict[str, Any]:
-    """Return a language model's configurations, with which the default calls of transformers generate as it does."""
+    """Return `configs` with tokenizer and generation settings that make transformers generate as sparkdl does."""
     options = {key: value for key, value in configs[TOKENIZER_CONFIG].items() if key not in OMITTED_OPTIONS}
     template = options["chat_template"]
     lines = [line for name, line in TEMPLATE_DEFAULTS.items() if name in template and line not in template]

@@ -124,7 +124,7 @@ class Encoder:
 
     @property
     def chat_format(self) -> ChatFormat:
-        """How a language model reads a chat.
+        """The `ChatFormat` of a language model: its tokenizer, chat template and stop tokens.
 
         :meta private:
         """
@@ -144,7 +144,7 @@ class Encoder:
 
     @cached_property
     def _network(self) -> tuple[nn.Layer, dict[str, Any]]:
-        """The network that embeds, and its nested weights. That of a quantized encoder has its BatchNorms folded."""
+        """The network to run and its weights as a nested dict. A quantized encoder has its BatchNorm layers folded."""
         tree = dict[str, Any]()
         for name, value in self._require_weights().items():
             node, (*path, leaf) = tree, name.split("/")
@@ -304,7 +304,7 @@ class Encoder:
             )
 
     def remove_head(self) -> Encoder:
-        """Return the encoder of a classifier as `load` gives it. BERT and its relatives then have mean pooling.
+        """Return a copy without the classifier head's pooling and hidden layer, as `pretrained.load` returns it.
 
         :meta private:
         """

@@ -43,7 +43,7 @@ def find_head(config: Config) -> str | None:
 
 
 def get_layout(config: Config, head: str) -> Layout | None:
-    """Return the layout of a family's head. None, for no head or an embedding model, keeps the model's own pooling."""
+    """Return the `Layout` of a family's task head, or None if `head` is empty or the family has no classifier."""
     classifier = get_family(config).classifier
     if not head or classifier is None:
         return None
@@ -70,7 +70,10 @@ def map_hidden_layer(layout: Layout) -> list[TensorMapping]:
 
 
 def read_output_layer(config: Config, head: str, tensors: dict[str, Array]) -> OutputLayer | None:
-    """Return the checkpoint's output layer if it has this head. Add a new hidden layer to `tensors`, in place."""
+    """Return the checkpoint's output layer, or None if the checkpoint's head is not `head`.
+
+    In that case, a missing hidden layer is initialized in `tensors`, in place.
+    """
     if (layout := get_layout(config, head)) is None:
         return None
     if find_head(config) != head:

@@ -68,7 +68,7 @@ def get_family(config: Config) -> Architecture:
 
 
 def check_config(config: Config) -> None:
-    """Raise ValueError unless a family computes what config.json describes. Say if the PyTorch importer may serve."""
+    """Raise ValueError if config.json is unsupported. The message says if the PyTorch importer is an alternative."""
     try:
         _check_family(config)
     except ValueError as e:

@@ -95,7 +95,7 @@ class ModelSource:
 
     @cached_property
     def _base(self) -> ModelSource | None:
-        """The model that an adapter names, unless its files lie beside the adapter."""
+        """The source of an adapter's base model, or None without an adapter or with base weights in its folder."""
         if not self._adapter or (self._has(CONFIG) and (self._has(WEIGHTS) or self._has(f"{WEIGHTS}.index.json"))):
             return None
         name = self._adapter.get("base_model_name_or_path") or ""

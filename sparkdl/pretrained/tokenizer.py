@@ -61,7 +61,7 @@ class TokenizedWords(NamedTuple):
 
 
 class SharedDefinition:
-    """Base class whose instances hold equal texts of a tokenizer.json as one object.
+    """Base class that interns `definition`, the text of tokenizer.json, so that equal texts are one object.
 
     The text is the key of the parsed tokenizer. Looking up another copy would compare megabytes for every row.
     """

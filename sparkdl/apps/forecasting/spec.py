@@ -44,8 +44,9 @@ class TimeSeries(HistorySpec):
             one is a gap instead of a low sum.
         time_format: "day-first", "month-first" or "year-first" for strings, or "yyyyMMdd", "yyyyMM" or "yyyyww" for
             integers. By default it is detected.
-        season: Steps per season, or 1 for none. By default it follows from the frequency, or for integer times from
-            the values.
+        season: Steps per season, or 1 for none. The default is 7 for "D", 5 for "B", 52 for "W", 12 for "M", 4 for
+            "Q" and 1 for "Y". Steps below a day have a season of one day, and steps below a minute one of an hour or
+            a minute. For integer times, the season follows from the autocorrelation of the values.
         window: Number of past steps that the network reads. Defaults to at least four horizons and two seasons.
 
     Raises:

@@ -153,8 +153,8 @@ def fit_output_layer(
     """Fit the final Dense layer in place on the pretrained encoders' outputs (linear probing), if it is trainable.
 
     A checkpoint's own output layer is kept instead if it predicts the fit's classes.
-    The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054), except
-    in a family whose head says otherwise.
+    The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054). If the
+    head's `Layout.is_probed` is false, a layer for fewer than `MANY_CLASSES` classes gets small random weights instead.
     """
     model = task.model
     head = find_linear_head(task.model.net)

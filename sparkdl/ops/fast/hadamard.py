@@ -29,7 +29,7 @@ def _transform_four(a: Any, b: Any, c: Any, d: Any) -> Any:
 
 @inline
 def _transform_eight(source: Any, target: Any, part: int, scale: Any) -> None:
-    """Transform eight consecutive parts of `part` values."""
+    """Write to `target` the size-8 Walsh-Hadamard transform across eight consecutive runs of `part` values."""
     for i in range(0, part, count_lanes(source)):
         at = source + i
         n = part - i

@@ -66,7 +66,7 @@ def uses_vnni() -> bool:
 
 
 def _multiply(x: Array, W: Int8Matrix, bias: Array | None, out: Array | None, is_vnni: bool) -> Array:
-    """Compute the product in as many threads as pay, which divide the rows, or the strips if there are few rows."""
+    """Compute x @ W + bias in int8. Threads divide a large product by rows, or by columns if there are few rows."""
     columns, strips = W.shape[-1], W.strips.reshape(len(W.strips), -1)
     y = allocate_aligned((len(x), len(strips) * COLUMNS), x.dtype) if out is None else out
     column_params = np.zeros((3, y.shape[1]), x.dtype)

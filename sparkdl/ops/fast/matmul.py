@@ -115,7 +115,7 @@ def _create_workspace(dtype: np.dtype[Any]) -> Array:
 
 
 def matches_amx_emulation() -> bool:
-    """Return whether the tiles compute a product as their emulation does. Only a process with AMX may call this."""
+    """Return whether a test product on the AMX tiles equals its emulation. Call this only if the process has AMX."""
     a, b = np.random.default_rng(0).standard_normal((2, 1, 70, 70), np.float32)
     products = np.ones((2, *a.shape), a.dtype)
     for c, is_native in zip(products, (False, True), strict=True):

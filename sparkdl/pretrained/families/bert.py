@@ -1,4 +1,4 @@
-"""BERT (Devlin et al. 2019), whose names and options the other early encoders vary."""
+"""BERT (Devlin et al. 2019), with the builders that related encoder families reuse."""
 
 from __future__ import annotations
 

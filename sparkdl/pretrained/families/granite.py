@@ -1,4 +1,4 @@
-"""Granite 3 (Granite Team 2024): Llama with factors of its embeddings, scores, residuals and logits."""
+"""Granite 3 (Granite Team 2024): Llama with scaled embeddings, attention scores, residuals and logits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Llama (Touvron et al. 2023), whose names and options the other language models vary."""
+"""Llama (Touvron et al. 2023), with the builders that the other language model families reuse."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ BLOCK = {
 
 
 def build_decoder(config: Config, block: Mapping[str, str], **options: Any) -> Network:
-    """Build a language model with Llama's sizes, whose blocks have these modules. `options` add to its arguments."""
+    """Build a `TextDecoder` from Llama's config.json keys and further `options`.
+
+    `block` maps each sublayer to its module in transformers.
+    """
     switched_off = dict.fromkeys(("attention_bias", "mlp_bias", "use_sliding_window", "rope_interleaved"), False)
     require_supported_options(config, is_causal=True, quantization_config={}, **switched_off)
     heads = config["num_attention_heads"]
