@@ -18,7 +18,7 @@ from llvmlite import binding, ir
 from numba.core import cgutils
 
 from sparkdl.compiled.emitter import VectorEmitter, has_avx512
-from sparkdl.compiled.pairs import UPPER_HALF, PairEmitter
+from sparkdl.compiled.pairs import EXPONENT, UPPER_HALF, PairEmitter
 from sparkdl.compiled.simd import _returns_none, _returns_vector
 
 SIDE = 16  # rows of a tile, and elements per row
@@ -82,12 +82,17 @@ class _EmulatedTiles:
             emitter.store_vector(target, builder.fadd(emitter.load_vector(target), total, flags=["contract"]))
 
     def _split(self, pairs: Any) -> list[Any]:
-        """Return the even and the odd terms of a vector of pairs, as float32 vectors."""
+        """Return the even and the odd terms of a vector of pairs, as float32 vectors. Subnormal terms become 0."""
         builder = self._emitter.builder
         integers = ir.VectorType(self._emitter.int32, SIDE)
         bits = builder.bitcast(pairs, integers)
         halves = builder.shl(bits, integers([16] * SIDE)), builder.and_(bits, integers([UPPER_HALF] * SIDE))
-        return [builder.bitcast(half, pairs.type) for half in halves]
+        zero = integers(None)
+        terms = []
+        for half in halves:
+            is_subnormal = builder.icmp_signed("==", builder.and_(half, integers([EXPONENT] * SIDE)), zero)
+            terms.append(builder.bitcast(builder.select(is_subnormal, zero, half), pairs.type))
+        return terms
 
     def _copy(self, source: Any, source_stride: Any, target: Any, target_stride: Any) -> None:
         emitter = self._emitter
