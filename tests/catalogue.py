@@ -377,6 +377,8 @@ _BLOCK_OPTIONS = {
     }
     | {"rotary_base": 10.0, "rotary_factors": (2.0,), "rotary_gain": 1.2, "embedding_scale": 2.0},
 }
+_EXTRA_NORMS = {"pre_norm": True, "embedding_norm": True, "output_norms": True, "head_norms": True, "norm": "rms"}
+_EXTRA_NORMS |= {"bias": False, "qkv_bias": True, "has_outliers": True}
 _SEGMENT_ENCODER = replace(_TOKEN_ENCODER, pooling="cls", token_types=2, segments=True)
 _OPERATORS = nn.OperatorGraph(
     [Argument("x", (3,))],
@@ -596,6 +598,15 @@ LAYERS = [
         (5,),
         _chats,
         True,
+    ),
+    LayerCase("text_decoder-post", replace(_DECODER, pre_norm=False, gated=False, bias=True), (5,), _chats, True),
+    LayerCase("text_decoder-plain", replace(_DECODER, embedding_norm=True, has_outliers=False), (5,), _chats, True),
+    LayerCase("text_encoder-norms", replace(_TOKEN_ENCODER, **_EXTRA_NORMS), (4,), _indices, discrete=True),
+    LayerCase("vision_transformer-norms", nn.VisionTransformer(patch=1, **_EXTRA_NORMS, **_ENCODER), (2, 2, 1)),
+    LayerCase(
+        "vision_transformer-post",
+        nn.VisionTransformer(patch=1, pre_norm=False, gated=True, causal=True, **_ENCODER),
+        (2, 2, 1),
     ),
     LayerCase("layer_norm-scale", nn.LayerNorm(bias=False), (5,)),
     LayerCase("pair_encoder", nn.PairEncoder(_SEGMENT_ENCODER, 6), (10,), _pairs, discrete=True),
