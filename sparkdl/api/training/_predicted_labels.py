@@ -36,7 +36,7 @@ def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shar
     may_be_constant = gains.get(main or "accuracy", 0) <= MIN_GAIN + noise
     if may_be_constant and _predicts_one_label(trained, shards, backend, verdict.split):
         has_lower_loss = -gains["loss"] > USEFUL_LOSS_SHARE * verdict.baseline["loss"]
-        ranks_well = has_lower_loss or gains.get("auc", 0) > CHANCE_SCORE / math.sqrt(verdict.rows)
+        ranks_well = has_lower_loss or gains.get("auc", 0) > CHANCE_SCORE / math.sqrt(verdict.sample_rows)
         verdict = replace(verdict, beats_baseline=ranks_well and not has_many, is_constant=True)
         finding = f"predicts the same label for every sampled {get_label_kind(info.spec).unit}"
     elif main is not None and gains[main] <= MIN_GAIN:

@@ -121,10 +121,11 @@ def _compute_verdict(
     stride = choose_scoring_stride(task, scored.labels)
     baseline = select_scalars(score_baseline(task, train.labels, Rows(*(part[::stride] for part in scored.labels))))
     primary = own.primary_metric.name
-    beats = beats_baseline(metrics, baseline, primary, rows) if baseline else None
+    sample_rows = math.ceil(scored.rows / stride)
+    beats = beats_baseline(metrics, baseline, primary, sample_rows) if baseline else None
     held_out = scored.features if split == "valid" else None
     leaks = () if train.features is None else find_leaks(own, info, train.features, held_out)
-    verdict = Verdict(split, rows, math.ceil(scored.rows / stride), metrics, baseline, beats, leaks)
+    verdict = Verdict(split, rows, sample_rows, metrics, baseline, beats, leaks)
     if info.spec.valid_time is not None and split == "valid":
         verdict = verdict.declare_later(info.spec.valid_time)
     if baseline:
@@ -190,7 +191,7 @@ def _list_warnings(verdict: Verdict, label: str) -> Iterator[str]:
     if verdict.beats_baseline is False:
         loss = verdict.metrics["loss"]
         baseline = verdict.baseline["loss"]
-        chance = f", a difference that chance explains on {verdict.rows:,} rows" if loss < baseline else ""
+        chance = f", a difference that chance explains on {verdict.sample_rows:,} rows" if loss < baseline else ""
         yield (
             f"the model is no better than a baseline that ignores the features: its "
             f"{'validation' if verdict.split == 'valid' else 'training'} loss is {loss:.4g} against {baseline:.4g}"

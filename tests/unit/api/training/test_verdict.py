@@ -158,6 +158,15 @@ def test_the_sample_is_bounded_and_independent_of_the_worker_count(monkeypatch):
     assert one.baseline == three.baseline
 
 
+def test_a_gain_must_exceed_chance_on_the_sampled_rows(monkeypatch):
+    monkeypatch.setattr(_sample, "MAX_SCORED_ROWS", 50)
+    rows = make_rows(2000).assign(weak=lambda rows: 0.3 * rows.a + rows.b)
+    verdict = train("weak", ("a",), rows, valid=None, spec={"target": "values"}, loss="mse").verdict
+    assert 0.92 < verdict.metrics["loss"] / verdict.baseline["loss"] < 0.99
+    assert verdict.beats_baseline is False
+    assert "chance explains on 50 rows" in verdict.warnings[0]
+
+
 def test_many_outputs_are_scored_on_fewer_rows(monkeypatch):
     monkeypatch.setattr(_baseline, "MAX_SCORED_OUTPUTS", 100)
     verdict = train("value", loss="mse", spec={"target": "values"}, training=ONE_STEP).verdict
