@@ -184,7 +184,8 @@ def _allow_stored_name(table: Mapping[str, Any]) -> Mapping[str, Any]:
     model = table.get("model")
     model = model if isinstance(model, Mapping) else {"name": model}
     name = model.get("name")
-    if not isinstance(name, str) or not ("registry" in table or "weights" in model) or resembles_network(name):
+    may_be_stored = "registry" in table or "weights" in model
+    if not (name and isinstance(name, str) and may_be_stored) or resembles_network(name):
         return table
     return {**table, "model": {**model, "name": PretrainedName(name)}}
 
