@@ -177,6 +177,9 @@ INPUTS = {
     "lora": mixed("tabular", ["note"], "flag", "text_pairs", spec=encode_text(tune="lora")),
     "named_model": mixed(BERT, ["note"], "flag", "text_pairs"),
     "named_model_pairs": mixed({"name": BERT, "tune": "lora"}, ["note", "reply"], "flag", "text_pairs"),
+    "chat_parts": mixed(
+        {"name": str(PRETRAINED / "llama"), "max_new_tokens": 4}, ["note", "length"], "reply", "generation", epochs=1
+    ),
     "sparse_vector": describe(
         rows.make_sparse_vectors,
         "tabular",
