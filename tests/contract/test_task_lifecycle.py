@@ -103,7 +103,8 @@ def test_mlflow_serves_named_outputs(name, case, model, rows, tmp_path, monkeypa
     monkeypatch.setattr(sys, "path", [*sys.path])  # MLflow prepends the model's code folder
     served = pyfunc.load_model(str(package_model(model, tmp_path)))
     task = model._task
-    assert served.metadata.get_output_schema().input_names()[-1] == task.result_column
+    last = ["prediction", "spans"] if name == "tagging" else [task.result_column]
+    assert served.metadata.get_output_schema().input_names()[-len(last) :] == last
     request = {"dataframe_records": rows.select(case.columns).to_pylist()}
     request["params"] = {} if task.reads_histories else {"named": True}
     reply = post_to_mlflow(served, json.dumps(request), "application/json")

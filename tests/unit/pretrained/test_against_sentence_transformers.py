@@ -165,7 +165,7 @@ def rename_last_module(name):
         ({TOKENIZER: {"tokenizer_class": "RobertaTokenizer"}}, "needs a BPE vocabulary"),
         ({TOKENIZER: {"auto_map": {"AutoTokenizer": ["own.Tokenizer", None]}}}, "auto_map in tokenizer_config"),
         ({TOKENIZER: {"truncation_side": "middle"}}, "truncation_side"),
-        ({TOKENIZER: {"extra_special_tokens": ["<new>"]}}, "embeds only"),
+        ({TOKENIZER: {"added_tokens_decoder": {"9999": {"content": "<new>", "special": False}}}}, "embeds only"),
         ({SENTENCE: {"transformer_task": "fill-mask"}}, "transformer_task='fill-mask'"),
         ({SENTENCE: {"processing_kwargs": {"text": {"max_length": 4}}}}, "processing_kwargs="),
         ({SENTENCE: {"config_args": {"num_hidden_layers": 1}}}, "config_args="),
