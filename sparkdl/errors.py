@@ -9,6 +9,7 @@ from typing import Any
 __all__ = [
     "Cancelled",
     "ConfigError",
+    "ConflictError",
     "DataError",
     "Interrupted",
     "InvalidTypeError",
@@ -36,6 +37,12 @@ class DataError(SparkdlError, ValueError):
     """The input data is unusable, for example because of a missing column, a wrong type or an unknown label."""
 
     exit_code = 3
+
+
+class ConflictError(DataError):
+    """Another writer changed the input or the output while a job ran. Running the job again resolves it."""
+
+    exit_code = 1  # schedules retry this code, and not that of invalid data
 
 
 class InvalidValueError(SparkdlError, ValueError):

@@ -78,9 +78,10 @@ class ArrowFiles:
         return sorted(info.base_name for info in self._fs.get_file_info(fs.FileSelector(self._to_arrow_path(path))))
 
     def walk(self, path: str) -> Iterator[files.FileInfo]:
-        """Yield all files under a folder, from one recursive listing."""
+        """Yield all files under a folder, from one recursive listing. A file yields itself, with an empty name."""
         root = self._to_arrow_path(path).strip("/")
-        for info in self._fs.get_file_info(fs.FileSelector(self._to_arrow_path(path), recursive=True)):
+        top = self._get_file_info(path)
+        for info in [top] if top.is_file else self._fs.get_file_info(fs.FileSelector(top.path, recursive=True)):
             if info.is_file:
                 yield files.FileInfo(
                     info.path.lstrip("/")[len(root) :].lstrip("/"), info.size, (info.mtime_ns or 0) // 10**6

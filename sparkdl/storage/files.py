@@ -28,11 +28,15 @@ INCOMPLETE = ".sparkdl-incomplete"  # marks a folder while it is copied or delet
 
 
 class FileInfo(NamedTuple):
-    """An entry of a recursive listing: relative path, size in bytes and modification time since the Unix epoch."""
+    """An entry of a recursive listing: relative path, size in bytes and modification time since the Unix epoch.
+
+    `tag` is any further evidence that tells two versions of the file apart, such as an ETag.
+    """
 
     name: str
     size: int
     modified_ms: int
+    tag: str = ""
 
 
 class StorageError(SparkdlError, OSError):

@@ -127,7 +127,7 @@ class HadoopFiles:
             if len(entries) != statuses.size():  # a connector with its own text format
                 entries = [(s.getPath().toString(), s.getLen(), s.getModificationTime()) for s in statuses]
         for name, size, modified in entries:
-            yield files.FileInfo(name.removeprefix(f"{prefix}/"), int(size), int(modified))
+            yield files.FileInfo(name.removeprefix(prefix).lstrip("/"), int(size), int(modified))
 
     def read_bytes(self, path: str) -> bytes:
         size = self.size(path)

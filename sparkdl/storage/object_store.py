@@ -39,6 +39,11 @@ class ObjectStoreFiles:
         with _convert_to_os_errors(path):
             return int(self._store.head(self._to_object_key(path))["size"])
 
+    def stat(self, path: str) -> FileInfo:
+        """Describe one object, with an empty name."""
+        with _convert_to_os_errors(path):
+            return _describe_object("", self._store.head(self._to_object_key(path)))
+
     def room(self, path: str) -> int:
         self._require_writable()
         return sys.maxsize
@@ -95,8 +100,7 @@ class ObjectStoreFiles:
                     may_be_marker = not entry["size"] and not name.endswith(("_SUCCESS", "_$folder$"))
                     if may_be_marker and (name in folders or not self._object_exists(f"{self._root}/{name}")):
                         continue
-                    modified_ms = round(entry["last_modified"].timestamp() * 1000)
-                    yield FileInfo(name[len(key) :].lstrip("/"), entry["size"], modified_ms)
+                    yield _describe_object(name[len(key) :].lstrip("/"), entry)
 
     def mkdirs(self, path: str) -> None:
         """Do nothing: object stores have no empty folders."""
@@ -158,6 +162,10 @@ class ObjectStoreFiles:
 
     def _to_object_key(self, path: str) -> str:
         return posixpath.normpath(f"/{path.removeprefix(self._root)}").strip("/")
+
+
+def _describe_object(name: str, entry: Any) -> FileInfo:
+    return FileInfo(name, entry["size"], round(entry["last_modified"].timestamp() * 1000), entry["e_tag"] or "")
 
 
 @contextmanager
