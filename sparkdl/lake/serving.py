@@ -62,6 +62,7 @@ class ServedModel:
         top_k: Length of a recommender's lists, or the number of most probable labels to add for a classifier.
         quantiles: Levels that a forecaster adds to its forecasts.
         mean: Whether a forecaster adds the mean.
+        version: Number of a version to score with instead of the one in production.
     """
 
     def __init__(
@@ -73,8 +74,10 @@ class ServedModel:
         top_k: int = 0,
         quantiles: Sequence[float] = (),
         mean: bool = False,
+        version: str | int | None = None,
     ) -> None:
         self.registry = registry
+        self._version = version
         self.int8 = int8
         self.tolerant = tolerant
         options = {"k": top_k, "quantiles": tuple(quantiles), "mean": mean}
@@ -91,7 +94,8 @@ class ServedModel:
         Raises:
             ConfigError: If no version is in production.
         """
-        version = self.registry.require_production_version()
+        registry = self.registry
+        version = registry.require_production_version() if self._version is None else registry.version(self._version)
         if self._loaded is None or (self._loaded[0], self._about) != (version.name, version.about):
             model = load(version.model_path)
             model = model.quantized() if self.int8 else model

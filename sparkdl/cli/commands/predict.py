@@ -131,6 +131,7 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--registry", required=True, help="registry folder (registry.path in the configuration)")
     parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
     parser.add_argument("--as-of", required=True, metavar="PARTITION", help="partition to score")
+    parser.add_argument("--version", metavar="N", help="version to score with (default: the one in production)")
     add_lake_options(parser)
     parser.add_argument("out", help="partitioned output folder, or a table")
     parser.add_argument(
@@ -339,9 +340,8 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
 
     spark = start_session("sparkdl predict", args.master)
     registry = Registry.at(args.registry, args.name)
-    model = ServedModel(
-        registry, args.int8, args.skip_invalid, top_k=args.top_k, quantiles=args.quantiles or (), mean=args.mean
-    )
+    outputs = {"top_k": args.top_k, "quantiles": args.quantiles or (), "mean": args.mean}
+    model = ServedModel(registry, args.int8, args.skip_invalid, version=args.version, **outputs)
     future = None
     if args.future:
         from sparkdl.cli.predicting import read_with_training_schema
