@@ -38,6 +38,7 @@ class LakeFile(NamedTuple):
         modified: Modification time in milliseconds since the Unix epoch, or 0 if unknown.
         state: Identifies the deletion vector or delete files that apply, if any.
         rows: Number of undeleted rows according to the table's metadata, or None if unknown.
+        tag: The `FileInfo.tag` of a plain file. It is compared within a job, and is no part of stored digests.
     """
 
     name: str
@@ -45,6 +46,7 @@ class LakeFile(NamedTuple):
     modified: int = 0
     state: str = ""
     rows: int | None = None
+    tag: str = ""
 
 
 @dataclass(frozen=True)

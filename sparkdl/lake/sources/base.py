@@ -119,7 +119,7 @@ def select_unchanged_files(
 
 def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
     """Summarize the files of one table partition: their count, size, latest change and a hash of their metadata."""
-    text = "".join(f"{name} {size} {modified} {state}\n" for name, size, modified, state, _ in sorted(files))
+    text = "".join(f"{f.name} {f.bytes} {f.modified} {f.state}\n" for f in sorted(files))
     latest = max(f.modified for f in files)
     newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
     digest = blake2b(text.encode(), digest_size=8).hexdigest()
