@@ -13,11 +13,12 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.choices import names_pretrained_model
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun
+from sparkdl.lake.sources.base import guard_reads
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.location import Location
@@ -52,6 +53,7 @@ def retrain(
 
     Raises:
         DataError: If there is no new data, the data is unreadable, or a data check stops the run.
+        ConflictError: If another writer has replaced or removed data that the run has read. Repeat the call.
         ConfigError: If the configuration is invalid or another run holds the registry's lock.
         TrainingError: If training fails.
 
@@ -136,6 +138,7 @@ def retrain_range(
 
     Raises:
         DataError: If the range contains no partition.
+        ConflictError: If another writer has replaced or removed data that a run has read. Repeat the call.
         ConfigError: If the configuration is invalid or another run holds the registry's lock.
         TrainingError: If training fails.
     """
@@ -144,6 +147,8 @@ def retrain_range(
     for value in list_partition_range(config, first, last, spark):
         try:
             yield retrain(config, value, spark=spark, force=force)
+        except ConflictError:  # a later run would make it impossible to repeat this one
+            raise
         except DataError as e:
             yield e
 
@@ -155,7 +160,8 @@ def list_partition_range(config: Config, first: str, last: str, spark: SparkSess
     kind = config.lake.type
     start = parse_partition_value(parse_partition_argument(first, config.lake, "the first partition"), kind)
     end = parse_partition_argument(last, config.lake, "the last partition")
-    with watch_jobs(spark, "list the partitions"), LakeTable(use_registered_base(config), spark) as lake:
+    config = use_registered_base(config)
+    with watch_jobs(spark, "list the partitions"), LakeTable(config, spark) as lake, guard_reads(lake):
         seen = lake.list_partitions(end)
     partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:

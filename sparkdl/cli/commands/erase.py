@@ -49,14 +49,14 @@ def run(args: argparse.Namespace) -> int:
 
     def confirm(plan: Erasure) -> bool:
         print(plan, flush=True)
-        if not (args.yes or args.dry_run or _ask("This cannot be undone. Type yes to proceed: ") == "yes"):
+        if not (args.yes or _ask("This cannot be undone. Type yes to proceed: ") == "yes"):
             raise ConfigError("Nothing was deleted, because the erasure was not confirmed. Pass --yes to confirm it.")
-        return not args.dry_run
+        return True
 
     overridden = [translate_deprecated_key(assignment.partition("=")[0].replace(" ", "")) for assignment in args.set]
     result = erase(
         config,
-        confirm=confirm,
+        confirm=False if args.dry_run else confirm,
         reason=args.reason,
         as_of=args.as_of,
         all_versions=args.all,
@@ -65,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
         mask=args.mask,
         spark=spark,
     )
-    if result.is_empty:
+    if result.is_empty or args.dry_run:
         print(result)
     if result.replacement is not None:
         print(result.replacement)

@@ -15,7 +15,7 @@ from functools import partial
 from pyspark.sql import SparkSession
 
 from sparkdl.config import Config
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.lake.api import (
     load_retraining_config,
     open_lake_and_registry,
@@ -31,6 +31,11 @@ from sparkdl.lake.registry.mlflow import delete_mirrored_versions, sync_champion
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.runner import maintain_registry
 from sparkdl.lake.run.selection import RetrainingDataSource
+from sparkdl.lake.sources.base import guard_reads
+
+
+class ChangedPlanError(ConflictError, ConfigError):
+    """The confirmed list is out of date. The exit code is that of a conflict."""
 
 
 def erase(
@@ -68,8 +73,9 @@ def erase(
         The list of what is deleted, and whether it has been. With `quoted_by` or `known_to`, it is incomplete.
 
     Raises:
-        ConfigError: If the configuration is invalid, no version is in production, a run holds the registry's lock, or
-            the registry has changed since the list was made.
+        ConfigError: If the configuration is invalid, no version is in production, or a run holds the registry's lock.
+        ConflictError: If the list has changed since it was confirmed, or another writer has replaced or removed data
+            that was read. Nothing is deleted. Repeat the call.
         DataError: If the replacement cannot be trained on the remaining rows, or is much worse. Nothing is deleted.
         TrainingError: If training fails. Nothing is deleted.
     """
@@ -112,21 +118,25 @@ def erase_lost_rows(
     reason = quotes.mask(reason)
 
     def make_plan() -> tuple[Erasure, Replacement | None]:
-        with open_lake(config) as lake:
+        with open_lake(config) as lake, guard_reads(lake):
             plan, replacement = plan_erasure(config, registry, lake, as_of, all_versions, use_current)
         return replace(plan, has_quotes=quotes.has_work()), replacement
 
-    confirmed, _ = make_plan()
-    if confirmed.is_empty:
-        return _add_remains(confirmed, quotes)
+    listed, _ = make_plan()
+    if not confirm:
+        return _add_remains(listed, quotes) if listed.is_empty else listed
     # The lock comes after the question, which must not block the scheduled runs.
-    if not (confirm(confirmed) if callable(confirm) else confirm):
-        return confirmed
+    if callable(confirm) and not listed.is_empty and not confirm(listed):
+        return listed
+    # Even an empty list needs the lock, because a run may be about to publish rows that the lake has lost.
     with registry.lock() as lock:
         plan, replacement = make_plan()
-        if plan != confirmed:
-            raise ConfigError(
-                f"Nothing was deleted, because {registry.root} or its lake has changed meanwhile. Repeat the erasure."
+        if plan.is_empty:
+            return _add_remains(plan, quotes)
+        if callable(confirm) and plan != listed:
+            raise ChangedPlanError(
+                f"Another writer changed {registry.root} or its lake, so the list has changed meanwhile. Nothing was "
+                "deleted. Run the erasure again."
             )
         result = None
         try:

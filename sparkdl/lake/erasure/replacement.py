@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.config import Config
-from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.errors import ConfigError, ConflictError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
 from sparkdl.lake.partitions.rows import sample_partitions
 from sparkdl.lake.partitions.window import NO_NEW_DATA, RECENT_PARTITIONS, plan_training_window
@@ -27,6 +27,7 @@ from sparkdl.lake.run.policy import choose_policy
 from sparkdl.lake.run.runner import Draft, RetrainResult, RetrainRun
 from sparkdl.lake.run.selection import OnlyBrokenDataError, Repetition, RetrainingDataSource
 from sparkdl.lake.run.warm_start import WORK, load_version
+from sparkdl.lake.sources.base import guard_reads
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import stringify_non_finite
@@ -115,7 +116,7 @@ def replace_production(
         broken = scratch.read_status().quarantine
     finally:
         registry.files.delete(scratch.root)
-    metadata = draft.metadata | run.record | _compare_with_production(plan, draft, accept_worse)
+    metadata = draft.metadata | run.record | _compare_with_production(plan, draft, lake, accept_worse)
     metadata |= {"parent": None, "replaces": plan.production.name, "repeated_runs": plan.cutoffs}
     version = registry.publish(draft.write_files, stringify_non_finite(metadata))
     registry.update_quarantine((), broken)
@@ -146,6 +147,8 @@ def _repeat_runs(plan: Replacement, scratch: Registry, lake: RetrainingDataSourc
         run = RetrainRun(plan.config, scratch, lake, as_of, False, False, repetition=plan.repetition)
         try:
             draft = run.train_draft(lock, parent)
+        except ConflictError:
+            raise
         except DataError as e:
             is_empty = run.record.get("rows") == 0
             has_nothing_to_add = isinstance(e, OnlyBrokenDataError) or str(e).startswith(NO_NEW_DATA) or is_empty
@@ -164,7 +167,9 @@ def _repeat_runs(plan: Replacement, scratch: Registry, lake: RetrainingDataSourc
     return draft._replace(metadata=draft.metadata | {"window": window, "seconds": dict(seconds)})
 
 
-def _compare_with_production(plan: Replacement, draft: Draft, accept_worse: bool) -> dict[str, Any]:
+def _compare_with_production(
+    plan: Replacement, draft: Draft, lake: RetrainingDataSource, accept_worse: bool
+) -> dict[str, Any]:
     """Compare the models on the latest rows that neither was trained on, and return the result as metadata."""
     rules = plan.config.evaluation
     rows = draft.selection.rows
@@ -173,7 +178,10 @@ def _compare_with_production(plan: Replacement, draft: Draft, accept_worse: bool
     holdout = sample_partitions(rows.holdout, dict.fromkeys(recent, 1.0)) if window.is_adaptive else rows.holdout
     try:
         production = load_version(plan.config.data, plan.production)
-        evidence = compare_models(draft.model, production, holdout, None, rules, rows.train)
+        with guard_reads(lake):
+            evidence = compare_models(draft.model, production, holdout, None, rules, rows.train)
+    except ConflictError:
+        raise
     except (ConfigError, DataError, ModelFormatError) as e:  # no held-out rows, other columns or a damaged version
         log.warning("The replacement cannot be compared with version %s: %s", plan.production.name, e)
         own = draft.metadata["evaluation"]

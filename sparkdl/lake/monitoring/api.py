@@ -14,7 +14,7 @@ from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.retraining import MonitorConfig
 from sparkdl.credentials import redact
 from sparkdl.data.spark.location import locate
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.api import parse_partition_argument
 from sparkdl.lake.monitoring.result import MonitorResult
 from sparkdl.lake.monitoring.rows import ListedSource
@@ -24,7 +24,7 @@ from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.sources.base import LakeSource
+from sparkdl.lake.sources.base import LakeSource, guard_reads
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs
@@ -48,6 +48,7 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
     Raises:
         ConfigError: If the configuration is invalid, no version is in production, or another call is in progress.
         DataError: If there are no predictions, or they or the labels are unreadable.
+        ConflictError: If another writer has replaced or removed the rows that were read. Repeat the call.
     """
     config = config if isinstance(config, Config) else load(os.fspath(config))
     if config.lake is None or config.registry is None or config.monitor is None:
@@ -75,8 +76,9 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
         closing(open_source(spark, stored, columns | outputs)) as predictions,
         closing(open_source(spark, config.lake, columns, spec=spec, info=info)) as table,
     ):
-        scored = ListedSource(stored, predictions, _list_predictions(predictions, name, as_of))
-        lake = ListedSource(config.lake, table, table.list_partitions(as_of))
+        with guard_reads(predictions), guard_reads(table):
+            scored = ListedSource(stored, predictions, _list_predictions(predictions, name, as_of))
+            lake = ListedSource(config.lake, table, table.list_partitions(as_of))
         run_class = RUNS_BY_UNIT.get(task.evaluation_unit, MonitorRun)
         resolved = use_stored_base(config, production.model_path)
         run = run_class(resolved, registry, replace(status, production=production), model, scored, lake)
@@ -86,7 +88,8 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
         # The measurements of a later run may hold labels that had not arrived yet.
         to_key = scored.listing.to_sort_key
         is_latest = saved is None or to_key(saved["as_of"]) <= to_key(as_of)
-        state, read = run.update(MonitorState.from_json(saved) if saved is not None and is_latest else None)
+        with guard_reads(predictions), guard_reads(table):
+            state, read = run.update(MonitorState.from_json(saved) if saved is not None and is_latest else None)
         result = run.conclude(state, name, read)
         if is_latest:
             store.write(MEASUREMENTS, {"as_of": as_of, "type": stored.type, **state.to_json()})
@@ -112,6 +115,8 @@ def _describe_predictions(spark: SparkSession, section: MonitorConfig, lake: Lak
 def _list_predictions(source: LakeSource, name: str, as_of: str) -> Manifest:
     try:
         listing = source.list_partitions(as_of)
+    except ConflictError:
+        raise
     except DataError as e:  # the reader names the keys of a lake
         raise DataError(f"Cannot read the predictions: {str(e).replace('lake.path', 'monitor.path')}") from e
     if not listing.partitions:

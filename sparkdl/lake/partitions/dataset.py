@@ -20,15 +20,17 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.partitions.invalid_rows import Files, locate_invalid_row
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import add_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
+from sparkdl.lake.sources.base import guard_reads
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
+from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.validation.checks import DataQualityReport, _check_holdout, run_data_quality_checks
 from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, classify_columns, profile_rows
@@ -172,6 +174,8 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
         sought = [int(text, 16) for p in manifest.partitions for text in p.sketch.split()]
         contents = self._hash_partitions(rows.unsampled, self._hashed_columns, sought)
+        if isinstance(self._source, QuerySource):  # the rows are cached now, so later commits are no conflict
+            self.verify_reads()
         counts = Counter({value: content.rows for value, content in contents.items()})
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in manifest.partitions if p.value in values}
@@ -224,6 +228,10 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             return files, lambda some: _add_missing_columns(match_columns(read_files(some), self._columns), every)
 
         return locate_invalid_row(error, values, read, open_files)
+
+    def verify_reads(self, failure: str = "") -> None:
+        """Raise ConflictError if another writer has changed the rows that were read. See `LakeSource`."""
+        self._source.verify_reads(failure)
 
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
@@ -318,8 +326,11 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         if unknown := sorted(value for value, digest in digests.items() if (value, digest) not in known):
             names = (*columns, self._lake.partition)
             try:
-                rows = match_columns(self._source.read(manifest, unknown, columns=names), names)
-                contents = self._hash_partitions(rows, columns)
+                with guard_reads(self._source):
+                    rows = match_columns(self._source.read(manifest, unknown, columns=names), names)
+                    contents = self._hash_partitions(rows, columns)
+            except ConflictError:
+                raise
             except DataError as e:
                 log.warning("Comparing %d partitions by their files, as their rows cannot be read: %s", len(values), e)
             else:

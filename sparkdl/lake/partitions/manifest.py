@@ -31,6 +31,7 @@ class Partition(NamedTuple):
         sketch: Hashes of a few rows, separated by blanks. A row stays in the sample when other rows are deleted.
         is_outdated: Whether the model was also trained on an earlier state, whose rows may have gone or been corrected.
         rows_left: The row count after the latest deletion that a run has noticed, or None if there was none.
+        file_ids: The hash of each file's name, size and time, separated by blanks, or "" if unknown.
     """
 
     value: str
@@ -44,6 +45,7 @@ class Partition(NamedTuple):
     sketch: str = ""
     is_outdated: bool = False
     rows_left: int | None = None
+    file_ids: str = ""
 
 
 class Loss(NamedTuple):
@@ -219,7 +221,11 @@ class Manifest:
             if p.value not in added
         )
         rows_left = {value: loss.rows_left for value, loss in lost.items()}
-        partitions = tuple(p._replace(rows_left=rows_left.get(p.value)) for p in (*kept, *added.values()))
+        file_ids = {p[:2]: p.file_ids for p in newer.partitions}  # which an older manifest lacks
+        partitions = tuple(
+            p._replace(rows_left=rows_left.get(p.value), file_ids=file_ids.get(p[:2], p.file_ids))
+            for p in (*kept, *added.values())
+        )
         covers_ancestors = self.covers_ancestors and {*self.columns} <= {*newer.columns}
         return replace(newer, partitions=partitions, covers_ancestors=covers_ancestors)
 
@@ -231,9 +237,10 @@ class Manifest:
             "kind": self.kind,
             "type": self.type,
             **limits,
-            "partitions": [list(p[:-1]) for p in self.partitions],
+            "partitions": [list(p[:-2]) for p in self.partitions],
             # Release 0.5.0 ignores further keys, but not further fields of a partition.
             "rows_left": {p.value: p.rows_left for p in self.partitions if p.rows_left is not None},
+            "file_ids": {p.value: p.file_ids for p in self.partitions if p.file_ids},
             "columns": list(self.columns),
             "covers_ancestors": self.covers_ancestors,
         }
@@ -243,7 +250,11 @@ class Manifest:
         """Restore a partition listing from `to_json` output, raising ModelFormatError if its format is too new."""
         check_format_version(data, FORMAT_VERSION, "manifest.json")
         rows_left = data.get("rows_left", {})
-        partitions = tuple(Partition(*row)._replace(rows_left=rows_left.get(row[0])) for row in data["partitions"])
+        file_ids = data.get("file_ids", {})
+        partitions = tuple(
+            Partition(*row)._replace(rows_left=rows_left.get(row[0]), file_ids=file_ids.get(row[0], ""))
+            for row in data["partitions"]
+        )
         manifest = cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
         columns = tuple(data.get("columns", ()))
         return replace(manifest, columns=columns, covers_ancestors=data.get("covers_ancestors", False))

@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import RegistryConfig
-from sparkdl.errors import DataError
+from sparkdl.errors import ConflictError, DataError
 from sparkdl.lake.api import list_partition_range, retrain, use_registered_base
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.replays.result import ReplayResult, ReplayStep
@@ -45,6 +45,7 @@ def replay(
 
     Raises:
         DataError: If the range has fewer than two partitions, or no run can train a model.
+        ConflictError: If another writer has replaced or removed data that the replay reads. Repeat the call.
         ConfigError: If the configuration is invalid.
         TrainingError: If training fails.
 
@@ -95,6 +96,8 @@ def _run_each(
         start = time.monotonic()
         try:
             decision = retrain(config, value, spark=spark).decision
+        except ConflictError:
+            raise
         except DataError as e:
             log.warning("The run as of %s was stopped: %s", value, e)
             decision = "stopped"

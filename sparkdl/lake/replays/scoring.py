@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config
 from sparkdl.config.retraining import PromotionRulesConfig
-from sparkdl.errors import DataError
+from sparkdl.errors import ConflictError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 from sparkdl.lake.partitions.window import TrainingWindow, select_labeled
@@ -20,6 +20,7 @@ from sparkdl.lake.promotion.gate import choose_metric, sum_scores
 from sparkdl.lake.registry.status import QuarantineEntry
 from sparkdl.lake.registry.store import Version
 from sparkdl.lake.replays.result import ReplayResult, ReplayStep
+from sparkdl.lake.sources.base import guard_reads
 from sparkdl.lake.validation.quarantine import Quarantine
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,8 @@ def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun],
     models = list[TrainedModel]()  # the production version and the first one
     baseline = None
     with LakeTable(config, spark) as lake:
-        listing = lake.list_partitions(last)
+        with guard_reads(lake):
+            listing = lake.list_partitions(last)
         skipped = Quarantine(config.checks, listing).skipped
         labeled = {*select_labeled(listing, listing.partition_values, last, config.lake.label_delay)}
         labeled -= skipped
@@ -55,7 +57,10 @@ def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun],
                 sound = tuple(p for p in listing.partitions if p.value not in skipped or p.value == step.partition)
                 history = replace(listing, partitions=sound)
                 try:
-                    step = _score_partition(step, models, baseline, config.evaluation, lake, history)
+                    with guard_reads(lake):
+                        step = _score_partition(step, models, baseline, config.evaluation, lake, history)
+                except ConflictError:
+                    raise
                 except DataError as e:
                     log.warning("Partition %s cannot be scored: %s", step.partition, e)
             steps.append(step)

@@ -20,7 +20,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.config import Config, RegistryConfig, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
-from sparkdl.errors import Cancelled, ConfigError, DataError, ModelFormatError, TrainingError
+from sparkdl.errors import Cancelled, ConfigError, ConflictError, DataError, ModelFormatError, TrainingError
 from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import parse_partition_value
@@ -52,6 +52,7 @@ from sparkdl.lake.run.selection import (
     Selection,
 )
 from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, load_version, train_candidate
+from sparkdl.lake.sources.base import guard_reads, verify_reads
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 
@@ -143,18 +144,24 @@ class RetrainRun:
 
     def train_draft(self, lock: Lock, parent: Version | None) -> Draft:
         """Train as if `parent` were in production, but neither publish nor record. The caller holds the `lock`."""
-        with self.phases, self._locate_invalid_rows():
+        with self.phases, self._read_lake():
             self._status = replace(self.registry.read_status(), production=parent)
             return self._train(parent, lock)
 
     def _train_and_decide(self, lock: Lock) -> RetrainResult:
         try:
-            with self._locate_invalid_rows():
+            with self._read_lake():
                 draft = self._train(self._choose_warm_start_version(), lock)
             self.phases.begin("publish", "publishing")
             version = self.registry.publish(draft.write_files, draft.metadata)
         except OnlyBrokenDataError as e:
             return self._record_quarantine(e)
+        except ConflictError as e:  # the checkpoints and the findings may describe rows that were never listed
+            self.record = {key: value for key, value in self.record.items() if key not in (*NOTICE_KEYS, "checks")}
+            self._record_failure(e)
+            if not lock.lost:
+                delete_checkpoints(self.registry)
+            raise
         except BaseException as e:
             self._record_failure(e)
             raise
@@ -162,7 +169,7 @@ class RetrainRun:
 
     def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
-        with self.phases, suppress(OnlyBrokenDataError), self._locate_invalid_rows():
+        with self.phases, suppress(OnlyBrokenDataError), self._read_lake():
             self._status = self.registry.read_status()
             self._select_and_check_data(self._choose_warm_start_version(), save_quarantine=lambda _: None)
         return RetrainResult(
@@ -170,12 +177,19 @@ class RetrainRun:
         )
 
     @contextmanager
-    def _locate_invalid_rows(self) -> Iterator[None]:
-        try:
-            yield
-        except InvalidRowsError as e:
-            log.info("searching the lake for an invalid row")
-            raise self.lake.locate_invalid_row(e) from None
+    def _read_lake(self) -> Iterator[None]:
+        """Verify the block's reads, and locate an invalid row."""
+        with guard_reads(self.lake):
+            try:
+                yield
+            except InvalidRowsError as e:
+                log.info("searching the lake for an invalid row")
+                raise self.lake.locate_invalid_row(e) from None
+
+    def _save_quarantine(self, entries: list[QuarantineEntry]) -> None:
+        if {*entries} != {*self._status.quarantine}:
+            verify_reads(self.lake)
+            self.registry.update_quarantine(self._status.quarantine, entries)
 
     def _find_result_of_earlier_run(self) -> RetrainResult | None:
         """Return the result of an earlier retraining run with the same data cutoff, or None if there was none.
@@ -290,8 +304,7 @@ class RetrainRun:
         """Train a model, and compare it with the production model."""
         config = self.config
         champion = self._status.production
-        save_quarantine = partial(self.registry.update_quarantine, self._status.quarantine)
-        selection, trainer = self._select_and_check_data(parent_version, save_quarantine)
+        selection, trainer = self._select_and_check_data(parent_version, self._save_quarantine)
         manifest = selection.manifest
         report = selection.report
         production = None if champion is None else self._load_model(champion)
@@ -435,7 +448,7 @@ class RetrainRun:
 
     def _record_failure(self, error: BaseException) -> None:
         """Store a failed retraining run's error message and timings in the registry's run history."""
-        decision = "stopped" if isinstance(error, DataError) else "failed"
+        decision = "stopped" if isinstance(error, DataError) and not isinstance(error, ConflictError) else "failed"
         decision = "interrupted" if isinstance(error, KeyboardInterrupt | Cancelled) else decision
         reason = redact_text(str(error)) or type(error).__name__
         seconds = self.phases.seconds

@@ -11,7 +11,7 @@ from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.lake.partitions.manifest import Manifest, Partition, format_partition_values
 from sparkdl.lake.partitions.window import TrainingWindow, plan_adaptive_window, plan_training_window
 from sparkdl.lake.registry.run_records import RunRecord
 from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
@@ -272,6 +272,12 @@ class DataSelector:
         lost = listing.find_losses(parent, self.lake.hash_rewritten_partitions(listing, parent))
         manifest = trained.with_partitions(listing.with_row_counts(report.rows), window.train, losses=lost)
         rewritten = tuple(value for value in window.changes.changed if value in lost and value in window.fresh)
+        spec = self.config.data.spec
+        if rewritten and spec.label_columns and not spec.key and self.config.evaluation.holdout_fraction:
+            warnings.append(
+                f"the held-out rows of {format_partition_values(rewritten)} may now include trained rows, because a "
+                "corrected label or feature changes a row's hash. Set data.key to the columns that identify a row."
+            )
         return Selection(listing, manifest, window, rows, report, frozenset(quarantine.skipped), rewritten=rewritten)
 
 

@@ -216,11 +216,9 @@ def plan_checkpoints(
 ) -> CheckpointPlan:
     """Plan the checkpoints of one of this run's fits, and delete those of runs with other data or settings."""
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
-    identity = json.dumps(
-        [parent_version and parent_version.name, manifest.to_json() | {"version": None}, settings],
-        sort_keys=True,
-        default=str,
-    )
+    data = manifest.to_json() | {"version": None}
+    del data["file_ids"]  # the digests cover them, and earlier releases stored none
+    identity = json.dumps([parent_version and parent_version.name, data, settings], sort_keys=True, default=str)
     folder = posixpath.join(registry.root, WORK)
     digest = f"{zlib.crc32(identity.encode()):08x}"
     for name in list_folder(registry.files, folder):

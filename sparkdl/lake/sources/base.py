@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence
+import traceback
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime, timezone
 from hashlib import blake2b
 from typing import Protocol
@@ -12,9 +14,10 @@ from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.tables.scans import LakeFile, sum_file_row_counts
-from sparkdl.errors import DataError
+from sparkdl.errors import Cancelled, ConflictError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
+from sparkdl.storage.pinning import build_conflict
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +25,8 @@ log = logging.getLogger(__name__)
 class LakeSource(Protocol):
     """Interface to a table that is partitioned by a column, such as a date.
 
-    Call `list_partitions` first. `read` then returns the rows as they were at the time of that listing.
+    Call `list_partitions` first. `read` then returns the rows as they were at the time of that listing, unless another
+    writer has changed them. Spark reads lazily, so run the jobs inside `guard_reads`.
     """
 
     def list_partitions(self, until: str) -> Manifest:
@@ -60,8 +64,42 @@ class LakeSource(Protocol):
             The table's rows. Rows outside the listed range of partitions may be included.
         """
 
+    def verify_reads(self, failure: str = "") -> None:
+        """Check that the rows of `read` and `read_all` were those of the listing. Added files are no conflict.
+
+        Args:
+            failure: The traceback of an error that ended the reading, if one did.
+
+        Raises:
+            ConflictError: If another writer has changed the rows, or removed their files.
+        """
+
     def close(self) -> None:
         """Release cached data. DataFrames that were already returned remain usable."""
+
+
+def verify_reads(source: object, failure: str = "") -> None:
+    """Call the `verify_reads` of a source. One that holds its rows in memory needs none."""
+    if hasattr(source, "verify_reads"):
+        source.verify_reads(failure)
+
+
+@contextmanager
+def guard_reads(source: object) -> Iterator[None]:
+    """Verify the reads of a source after the block. A conflict replaces the block's error, which it may have caused."""
+    try:
+        yield
+    except (ConflictError, Cancelled):
+        raise
+    except Exception:
+        try:
+            verify_reads(source, traceback.format_exc())
+        except ConflictError:
+            raise
+        except Exception as e:  # keep the original error
+            log.debug("Could not check for other writers: %s", type(e).__name__)
+        raise
+    verify_reads(source)
 
 
 def group_by_partition(
@@ -99,28 +137,41 @@ def build_listing(
     """Summarize the files of each partition. The listing can tell appended files from rewritten ones."""
 
     def has_all_files(earlier: Partition) -> bool:
-        oldest = sorted(groups[earlier.value], key=lambda file: (file.modified, file.name))[: earlier.files]
-        return bool(oldest) and summarize_partition(earlier.value, oldest).digest == earlier.digest
+        files = groups[earlier.value]
+        ids = {*earlier.file_ids.split()}
+        candidates = [[file for file in files if _hash_files([file]) in ids]]
+        if not ids:  # Iceberg's files have no times, but are listed newest first
+            oldest = sorted(files, key=lambda file: (file.modified, file.name))
+            candidates = [oldest[: earlier.files], [*reversed(files)][: earlier.files]]
+        return any(_hash_files(some) == earlier.digest for some in candidates)
 
-    partitions = tuple(summarize_partition(value, files) for value, files in groups.items())
+    partitions = tuple(
+        summarize_partition(value, files)._replace(file_ids=" ".join(sorted(_hash_files([file]) for file in files)))
+        for value, files in groups.items()
+    )
     return Manifest(kind, lake.type, partitions, lake.since, until, version, has_all_files=has_all_files)
 
 
 def select_unchanged_files(
     manifest: Manifest, values: Collection[str], groups: Mapping[str, Sequence[LakeFile]], name: str
 ) -> list[LakeFile]:
-    """Return the files of the partitions `values`. Raise DataError if a partition differs from its manifest entry."""
+    """Return the files of the partitions `values`. Raise ConflictError if one differs from its manifest entry."""
     digests = {p.value: p.digest for p in manifest.partitions}
     for value in values:
-        if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
-            raise DataError(f"partition {value} of {name} has changed since it was listed. Run the job again.")
+        if value not in groups or _hash_files(groups[value]) != digests[value]:
+            raise build_conflict(name, f"partition {value} of {name} has changed since it was listed")
     return [file for value in values for file in groups[value]]
 
 
 def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
     """Summarize the files of one table partition: their count, size, latest change and a hash of their metadata."""
-    text = "".join(f"{f.name} {f.bytes} {f.modified} {f.state}\n" for f in sorted(files))
     latest = max(f.modified for f in files)
     newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
-    digest = blake2b(text.encode(), digest_size=8).hexdigest()
+    digest = _hash_files(files)
     return Partition(value, digest, len(files), sum(f.bytes for f in files), newest, sum_file_row_counts(files))
+
+
+def _hash_files(files: Sequence[LakeFile]) -> str:
+    """Hash the metadata of files. Manifests store the result, so its format must not change."""
+    text = "".join(f"{f.name} {f.bytes} {f.modified} {f.state}\n" for f in sorted(files))
+    return blake2b(text.encode(), digest_size=8).hexdigest()

@@ -26,7 +26,7 @@ from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import build_listing, group_by_partition, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
-from sparkdl.lake.sources.listing import BINARY_FORMATS, list_files
+from sparkdl.lake.sources.listing import BINARY_FORMATS, list_files, verify_files
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import to_local_path
@@ -66,6 +66,7 @@ class FileSource:
         self.is_text = lake.format in FORMAT_NAMES
         self._listed: list[tuple[dict[str, str | None], LakeFile]] | None = None
         self._schemas: dict[str, StructType] = {}  # by file path
+        self._pinned = set[LakeFile]()
 
     def list_partitions(self, until: str) -> Manifest:
         return build_listing("files", self._lake, until, self._group_by_partition(until))
@@ -112,6 +113,10 @@ class FileSource:
         except (OSError, pa.ArrowException):  # for example, encrypted footers that only Spark can read
             return {}
 
+    def verify_reads(self, failure: str = "") -> None:
+        if self._pinned:
+            verify_files(self._spark, self._root, self._pinned)
+
     def close(self) -> None:
         self._schemas.clear()
 
@@ -137,6 +142,7 @@ class FileSource:
         """Read files into one DataFrame that includes the partition columns."""
         if not files:
             raise DataError(f"{self._root} has no data files in the requested range. Check lake.path and lake.since.")
+        self._pinned.update(files)
         for file in files:
             if not file.bytes and self._lake.format in BINARY_FORMATS:  # Spark would silently skip it
                 raise DataError(

@@ -6,7 +6,7 @@ import logging
 import os
 import posixpath
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
@@ -17,10 +17,11 @@ from sparkdl.data.tables.scans import LIBRARIES, LakeFile
 from sparkdl.errors import DataError
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.spark.jobs import is_connect_session
-from sparkdl.storage.files import to_local_path
+from sparkdl.storage.files import LocalFiles, to_local_path
 from sparkdl.storage.hadoop_files import HadoopFiles
 from sparkdl.storage.location import TABLE_LOGS, TableRoot, find_nested_table
 from sparkdl.storage.markers import is_hidden
+from sparkdl.storage.pinning import build_conflict, pin_files, require_unchanged, tag_local_file
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +40,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
 
     Raises:
         DataError: If the folder does not exist, cannot be listed, or has the files of a table with a transaction log.
+        ConflictError: If a file or a subfolder is deleted during the listing.
     """
     location = locate(spark, path)
     if location.table is not None and (location.is_table or format in BINARY_FORMATS):
@@ -49,18 +51,31 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
         elif (hadoop := HadoopFiles(spark)).scheme(path) == "file":
             files = list(_walk_local_files(to_local_path(path), ""))
         else:
-            files = [LakeFile(*file) for file in hadoop.walk(path)]
+            files = [LakeFile(*file[:3], tag=file.tag) for file in hadoop.walk(path)]
         folders = {file.name.partition("/")[0] for file in files}
         if STREAM_LOG in folders:
             committed = {file.name for file in _list_files_with_spark(spark, path)}
             files = [file for file in files if file.name in committed]
     except FileNotFoundError as e:
+        if location.files.exists(path):
+            raise build_conflict(path, f"{e.filename or 'a folder'} was deleted") from e
         raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
     except LISTING_ERRORS as e:
         raise DataError(f"Cannot list {path}: {summarize_error(e)}") from e
     if nested := find_nested_table(path, (file.name for file in files)):
         raise _build_table_error(path, nested)
     return sorted(file for file in files if _is_data_file(file.name, format))
+
+
+def verify_files(spark: SparkSession, path: str, pinned: Collection[LakeFile]) -> None:
+    """Raise ConflictError if some results of `list_files` have been replaced or deleted."""
+    if is_connect_session(spark):
+        current = _list_files_with_spark(spark, path)
+    else:
+        hadoop = HadoopFiles(spark)
+        found = pin_files(LocalFiles() if hadoop.scheme(path) == "file" else hadoop, path)
+        current = [LakeFile(*file[:3], tag=file.tag) for file in found.values()]
+    require_unchanged(path, {f.name: f for f in pinned}, {f.name: f for f in current}, allow_added=True)
 
 
 def _build_table_error(path: str, table: TableRoot) -> DataError:
@@ -77,13 +92,10 @@ def _walk_local_files(folder: str, prefix: str) -> Iterator[LakeFile]:
         if entry.is_dir():
             yield from _walk_local_files(entry.path, f"{name}/")
             continue
-        try:
-            status = entry.stat()
-        except FileNotFoundError as e:
-            raise DataError(
-                f"{entry.path} is a broken link, or was deleted during the listing. Remove the link or retry."
-            ) from e
-        yield LakeFile(name, status.st_size, status.st_mtime_ns // 1_000_000)
+        if entry.is_symlink() and not os.path.exists(entry.path):
+            raise DataError(f"{entry.path} is a broken link. Remove it.")
+        status = entry.stat()
+        yield LakeFile(name, status.st_size, status.st_mtime_ns // 1_000_000, tag=tag_local_file(status))
 
 
 def _list_files_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:

@@ -22,10 +22,11 @@ from sparkdl.data.spark.tables import convert_catalog_error, read_catalog_table
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources import expressions
-from sparkdl.lake.sources.base import LakeSource
+from sparkdl.lake.sources.base import LakeSource, guard_reads
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
 from sparkdl.spark_settings import read_setting
+from sparkdl.storage.pinning import build_conflict
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,8 @@ SQL_TOKEN = re.compile(
     re.S,
 )
 UNDEFINED = "<undefined>"  # unlike "", which a variable may be
+MISSING_FILE = re.compile(r"FILE_NOT_EXIST|java\.io\.FileNotFoundException|iceberg\.exceptions\.NotFoundException")
+_VALUE = "__sparkdl_partition"
 
 
 def escape_sql_braces(spark: SparkSession, sql: str, has_lake: bool) -> str:
@@ -73,6 +76,7 @@ class QuerySource:
         self._base = base
         self._cache: tuple[Manifest, DataFrame] | None = None
         self._cleanup = ExitStack()
+        self._unverified: dict[str, Partition] = {}
 
     def list_partitions(self, until: str) -> Manifest:
         """List the partitions whose value, such as a date, is at most `until`, with their row counts and hashes."""
@@ -81,7 +85,37 @@ class QuerySource:
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
         self.close()
-        df = self._select_rows_with_cache(seen)
+        with guard_reads(self._base):  # the query's result is cached from here on
+            return replace(seen, partitions=self._summarize_partitions(self._select_rows_with_cache(seen)))
+
+    def verify_reads(self, failure: str = "") -> None:
+        """Hash the partitions again that were read since the last call, because Spark's catalog pins no version."""
+        lake = self._lake
+        name = lake.table or lake.path or "the input of lake.sql"
+        if failure and self._base is not None:
+            self._base.verify_reads(failure)
+        elif MISSING_FILE.search(failure):
+            raise build_conflict(name, "a data file was deleted, as by a compaction")
+        if not self._unverified or self._cache is None:
+            return
+        limits, df = self._cache
+        listed = self._unverified
+        self._unverified = {}
+        if failure and lake.table is not None and self._base is None:  # Spark remembers the sizes of the files
+            self._spark.catalog.refreshTable(lake.table)
+            df = self._select_rows_in_range(limits)
+        df = df.withColumn(_VALUE, self._cast_partition_column(df))
+        df = df.where(expressions.build_partition_filter(_VALUE, listed, lake.type)).drop(_VALUE)
+        with guard_reads(self):
+            current = {p.value: p for p in replace(limits, partitions=self._summarize_partitions(df)).partitions}
+        for value, before in listed.items():
+            now = current.get(value, Partition(value, "", rows=0))
+            if now.digest != before.digest:
+                counts = f"read {now.rows:,} rows from partition {value}, but the lake's manifest lists {before.rows:,}"
+                raise build_conflict(name, f"partition {value} was rewritten" if now.rows == before.rows else counts)
+
+    def _summarize_partitions(self, df: DataFrame) -> tuple[Partition, ...]:
+        lake = self._lake
         aggregation = df.groupBy(self._cast_partition_column(df).cast("string").alias("value")).agg(
             F.count("*").alias("rows"),
             F.sum(expressions.row_hash(df, rounded=True).cast("decimal(38,0)")).alias("hashes"),
@@ -97,10 +131,11 @@ class QuerySource:
                 log.warning("Skipping %s rows, because their %s is null", f"{row['rows']:,}", lake.partition)
             else:
                 normalize_partition_value(row["raw_value"], lake.type, f"a value of the column {lake.partition}")
-        return replace(seen, partitions=tuple(partitions))
+        return tuple(partitions)
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         df = self._select_rows_with_cache(manifest)
+        self._unverified |= {p.value: p for p in manifest.partitions if p.value in values}
         return df.withColumn(self._lake.partition, self._cast_partition_column(df)).where(
             expressions.build_partition_filter(self._lake.partition, values, manifest.type)
         )

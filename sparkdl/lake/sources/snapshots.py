@@ -20,6 +20,7 @@ from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import build_listing, group_by_partition, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
+from sparkdl.storage.pinning import require_unchanged
 
 
 class Snapshot(Scannable, Protocol):
@@ -50,6 +51,7 @@ class SnapshotSource:
         self._open = open_at
         self._name = str(redact(lake.path or lake.table))
         self._snapshots: dict[str, Snapshot] = {}
+        self._pinned: dict[str, dict[str, LakeFile]] = {}  # the files that were read, for each listed version
 
     def list_partitions(self, until: str) -> Manifest:
         lake = self._lake
@@ -85,6 +87,18 @@ class SnapshotSource:
             files += [file for group in groups.values() for file in group]
         return self._read_snapshot_files(snapshot, files, to_spark_schema(snapshot.schema, None))
 
+    def verify_reads(self, failure: str = "") -> None:
+        # Later commits leave a version readable. A failed scan is a conflict if they have removed its files, which a
+        # vacuum may then delete. A table that is dropped and created again reuses its version numbers.
+        for version, pinned in self._pinned.items():
+            if not pinned:
+                continue
+            try:
+                snapshot = self._open(None if "Cannot read" in failure else version)
+            except Exception:  # the version has expired, so the scans that succeeded came earlier
+                continue
+            require_unchanged(self._name, pinned, {file.name: file for _, file in snapshot.files}, allow_added=True)
+
     def close(self) -> None:
         self._snapshots.clear()
 
@@ -105,11 +119,15 @@ class SnapshotSource:
         if version is None or version not in self._snapshots:
             with reraise_as_data_error(f"Cannot open the {self._lake.format} table {self._name}"):
                 snapshot = self._open(version)
+            if version is None:
+                self._pinned.setdefault(snapshot.version, {})
             version = snapshot.version
             self._snapshots[version] = snapshot
         return self._snapshots[version]
 
     def _read_snapshot_files(self, snapshot: Snapshot, files: Sequence[LakeFile], schema: StructType) -> DataFrame:
+        if snapshot.version in self._pinned:  # an older one may have been vacuumed long ago
+            self._pinned[snapshot.version] |= {file.name: file for file in files}
         df = scan_files(self._spark, self._name, snapshot, files, schema)
         name = self._lake.partition
         if name not in schema.names:
