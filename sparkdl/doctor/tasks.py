@@ -13,7 +13,6 @@ from pyspark import SparkContext, cloudpickle
 
 from sparkdl import resources
 from sparkdl.backends.base import TaskSlots
-from sparkdl.backends.spark.allocation import read_task_cpus, uses_dynamic_allocation
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.comm import TransportOptions
@@ -24,6 +23,7 @@ from sparkdl.doctor.network import NetworkProbeResult, probe_network, run_networ
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import SparkJobTracker
+from sparkdl.spark.slots import read_task_cpus, uses_dynamic_allocation
 
 T = TypeVar("T")
 

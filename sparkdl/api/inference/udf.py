@@ -19,7 +19,7 @@ from sparkdl.data.names import match_batch
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.arrow_function import has_arrow_udf
 from sparkdl.data.spark.columns import is_case_sensitive
-from sparkdl.data.spark.parallelism import read_default_parallelism
+from sparkdl.data.spark.parallelism import count_slots
 from sparkdl.data.spark.scoring_tasks import TEXT_WAVES
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
@@ -40,10 +40,10 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
     scorer = replace(scorer, outputs=OutputColumns(**selected))
     if scorer.row_cost.is_expensive:
-        tasks = TEXT_WAVES * read_default_parallelism(spark)
+        tasks = TEXT_WAVES * count_slots(spark)
         log.warning(
             "A SQL function runs in the tasks of its query, which are often too few for this model. Call "
-            "repartition(%d) first, or select from a subquery with /*+ REPARTITION(%d) */. transform needs neither",
+            "repartition(%d) first, or select from a subquery with /*+ REPARTITION(%d) */",
             *(tasks, tasks),
         )
     names = scorer.data.scoring_spec.required_columns

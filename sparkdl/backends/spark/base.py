@@ -21,7 +21,7 @@ from pyspark.sql import SparkSession
 from sparkdl._security import read_security
 from sparkdl._stopping import get_stop_request
 from sparkdl.backends.base import ARRIVAL_S, AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
-from sparkdl.backends.spark.allocation import count_requested_slots, takes_whole_hosts
+from sparkdl.backends.spark.allocation import takes_whole_hosts
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
 from sparkdl.backends.spark.partial_sums import (
@@ -45,6 +45,7 @@ from sparkdl.spark import waits
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.spark.jobs import EXECUTOR_ADVICE
 from sparkdl.spark.session import use_driver_python
+from sparkdl.spark.slots import count_requested_slots
 from sparkdl.spark.waits import WaitMonitor
 from sparkdl.spark_settings import read_setting
 from sparkdl.storage.files import Files

@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -21,9 +23,12 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.spark.errors import SPARK_ERRORS
-from sparkdl.spark.jobs import is_connect_session
+from sparkdl.spark.jobs import count_task_slots, is_connect_session
 from sparkdl.spark.session import get_default_parallelism
+from sparkdl.spark.slots import PARALLELISM_KEYS, count_requested_slots, read_task_cpus, uses_dynamic_allocation
+from sparkdl.spark_settings import read_setting
 
+STARTING_SLOTS = 2  # assumed while a cluster has no executor
 PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that it could save
 SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
 DECODE_SPEEDUP = 8  # of decoding Parquet over storing cheap rows. More tasks per row group would mostly skip rows.
@@ -48,7 +53,7 @@ def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int) -> int:
 
 def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -> int:
     """Return how many tasks pay for reading `df` and running a network with `row_operations` on each row."""
-    slots = read_default_parallelism(df.sparkSession)
+    slots = count_reading_slots(df.sparkSession)
     plan = InputPlan(df, spec.required_columns, spec.shape)
     tasks = count_reading_tasks(df, spec, slots)
     return max(tasks, round_to_tasks(plan.work * weigh_network(plan, row_operations), slots))
@@ -67,7 +72,7 @@ def has_expensive_rows(spec: DataSpec) -> bool:
 
 def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> PyArrowParquetScan | ParquetRowRanges:
     """Divide the direct Parquet scan of `df` among the tasks that pay."""
-    slots = read_default_parallelism(df.sparkSession)
+    slots = count_reading_slots(df.sparkSession)
     plan = InputPlan(df, spec.required_columns, spec.shape)
     paths = {path for extents in scan.partitions for path, *_ in extents}
     if not has_expensive_rows(spec) and min(plan.work, len(paths)) >= slots:  # spares reading all footers
@@ -86,7 +91,7 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
     """Repartition `df` to suit its size, and return it with a reader of its Arrow batches. Rows may be reordered."""
     names = spec.required_columns
     plan = InputPlan(df, names, spec.shape)
-    slots = read_default_parallelism(df.sparkSession)
+    slots = count_reading_slots(df.sparkSession)
     tasks = round_to_tasks(plan.work, slots)
     columns = [quote_name(name) for name in names]
     numbered = df.select(*columns, F.monotonically_increasing_id().alias(POSITION))
@@ -122,6 +127,27 @@ def weigh_network(plan: InputPlan, row_operations: float) -> float:
 def round_to_tasks(work: float, slots: int) -> int:
     """Round `work` down to a number of tasks from 1 to `slots`."""
     return max(1, math.floor(min(work, slots)))
+
+
+def count_slots(spark: SparkSession) -> int:
+    """Return how many tasks can run at once, without running a job. `spark.default.parallelism` does not count."""
+    get_setting = partial(read_setting, spark)
+    if not is_connect_session(spark):
+        with suppress(*SPARK_ERRORS):  # a vendor's Spark may lack the scheduler's API
+            return count_task_slots(spark.sparkContext) or STARTING_SLOTS
+    parallelism = read_default_parallelism(spark)
+    if not any(map(get_setting, PARALLELISM_KEYS)):
+        return parallelism
+    if threads := re.match(r"local\[(\d+)", get_setting("spark.master")):
+        return max(1, int(threads[1]) // read_task_cpus(get_setting))
+    requested = count_requested_slots(get_setting)
+    return int(requested) if 0 < requested < math.inf else parallelism
+
+
+def count_reading_slots(spark: SparkSession) -> int:
+    """Return the slots that a job may fill. Under dynamic allocation, the default parallelism can ask for more."""
+    is_dynamic = uses_dynamic_allocation(partial(read_setting, spark))
+    return read_default_parallelism(spark) if is_dynamic else count_slots(spark)
 
 
 def read_default_parallelism(spark: SparkSession) -> int:

@@ -13,7 +13,7 @@ import sparkdl
 from sparkdl.api.training.workload import Workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.backends.spark import base, broadcast
-from sparkdl.backends.spark.allocation import count_requested_slots, read_resource_slots
+from sparkdl.backends.spark.allocation import read_resource_slots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.partial_sums import fill_gaps, find_gaps, plan_empty_tree
 from sparkdl.data.spark.materialize import write_shards
@@ -23,6 +23,7 @@ from sparkdl.simulate.cluster import Cluster
 from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.spark import waits
 from sparkdl.spark.executors import Executor, assign_executors
+from sparkdl.spark.slots import count_requested_slots
 from sparkdl.versions import create_dataframe
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.reference import blobs

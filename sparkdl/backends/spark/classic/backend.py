@@ -17,7 +17,6 @@ from sparkdl.backends.spark.allocation import (
     estimate_task_capacity,
     get_task_memory_limit,
     takes_whole_hosts,
-    uses_dynamic_allocation,
 )
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
@@ -33,6 +32,7 @@ from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
 from sparkdl.spark.executors import assign_executors, count_resource_slots, list_usable_executors, request_executors
 from sparkdl.spark.jobs import SparkJobTracker, count_task_slots, locate_cached_partitions
 from sparkdl.spark.session import get_startup_conf
+from sparkdl.spark.slots import uses_dynamic_allocation
 from sparkdl.spark.waits import watch_jobs
 
 __all__ = ["SparkBackend", "tree_sum"]

@@ -22,12 +22,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
-from sparkdl.backends.spark.allocation import (
-    estimate_task_capacity,
-    read_resource_slots,
-    read_task_cpus,
-    uses_dynamic_allocation,
-)
+from sparkdl.backends.spark.allocation import estimate_task_capacity, read_resource_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.connect.jobs import ConnectTrainingJob
 from sparkdl.backends.spark.connect.values import (
@@ -50,6 +45,7 @@ from sparkdl.data.spark.parallelism import read_default_parallelism
 from sparkdl.errors import InvalidValueError
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import ConnectJobTracker
+from sparkdl.spark.slots import PARALLELISM_KEYS, read_task_cpus, uses_dynamic_allocation
 from sparkdl.spark.waits import WaitMonitor, watch_jobs
 from sparkdl.spark_settings import read_setting
 from sparkdl.versions import check_connect_supported
@@ -66,7 +62,6 @@ PROBE_ROWS = 1 << 14  # more than a cluster has slots
 PROBED = 512  # maximum number of connection probes, which must fit in the listen backlog
 REACH_S = 5.0  # timeout of a connection probe
 MIN_PARALLELISM = 2  # a cluster reports this default parallelism even if it has one core
-PARALLELISM_KEYS = ("spark.default.parallelism", "spark.sql.leafNodeDefaultParallelism")
 HOLD_S = 15.0  # upper bound only: the tasks that measure the slots are cancelled after two progress reports
 REACHED = StructType([StructField("reached", BooleanType())])
 UNITS = "bkmgtp"  # each 1024 of the one before
