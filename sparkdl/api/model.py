@@ -343,6 +343,10 @@ class TrainedModel:
     ) -> DataFrame:
         """Add prediction columns to a Spark DataFrame or an RDD. An output with an empty name is omitted.
 
+        The result has the rows of `df`, in any order and partitioning that its query defines. To score an expensive
+        model in parallel and once, follow it with `repartition(1)` instead of `coalesce(1)`, and `cache()` the result
+        before an `orderBy`.
+
         Args:
             df: Batch or streaming DataFrame with the feature columns. Names follow `spark.sql.caseSensitive`.
                 An RDD holds bare vectors, or any elements that `fit` accepts.

@@ -1,9 +1,10 @@
-"""An expensive model's rows are divided by their work after any query, and each row is scored once."""
+"""An expensive model's rows are divided by their work after a known query, and each row is scored once."""
 
 import gzip
 import heapq
 import logging
 import os
+import re
 
 import numpy as np
 import pyarrow as pa
@@ -31,12 +32,33 @@ QUERIES = {
     "distinct": lambda df: df.distinct(),
     "join": lambda df: df.join(df.select("id").hint("merge"), "id"),
     "groupBy": lambda df: df.groupBy("prompt").agg(F.min("id").alias("id")),
-    "orderBy": lambda df: df.orderBy(F.desc("id")),
     "sample": lambda df: df.sample(0.9),
-    "udf": lambda df: df.withColumn("id", F.udf(lambda x: x, "long")("id")),
-    "limit": lambda df: df.limit(ROWS - 1),
+    "prompt": lambda df: df.withColumn("prompt", F.concat(F.lit("Q:\n"), F.trim("prompt"), F.lit("\nA: "))),
+    "wide": lambda df: df.select("*", *(F.lit(i).alias(f"c{i}") for i in range(30))).distinct(),
 }
-ORDERED = ("scan", "orderBy", "sample", "udf", "limit")
+ORDERED = ("scan", "sample", "prompt")
+# Queries that keep their partitions, with the call that the warning names.
+CHECKPOINT = "localCheckpoint().repartition(64)"
+UNSPLIT = {
+    "orderBy": (lambda df: df.orderBy(F.desc("id")), "repartitionByRange(64, *keys).sortWithinPartitions(*keys)"),
+    "by a column": (lambda df: df.repartition("id"), "repartition(64, *keys)"),
+    "coalesce": (lambda df: df.orderBy("id").limit(100).coalesce(1), "repartition(64"),
+    "rebalance": (lambda df: df.hint("rebalance"), "repartition(64)"),
+    "sortWithinPartitions": (lambda df: df.sortWithinPartitions("prompt"), CHECKPOINT),
+    "udf": (lambda df: df.withColumn("id", F.udf(lambda x: x, "long")("id")), CHECKPOINT),
+    "limit": (lambda df: df.limit(ROWS - 1), CHECKPOINT),
+    "collect_list": (lambda df: df.groupBy("id").agg(F.collect_list("prompt")[0].alias("prompt")), CHECKPOINT),
+    "dropDuplicates": (lambda df: df.dropDuplicates(["id"]), CHECKPOINT),
+    "sum": (lambda df: df.groupBy("prompt").agg(F.sum(F.col("id") / 3)), CHECKPOINT),
+    "sampled bag": (lambda df: df.distinct().sample(0.5), CHECKPOINT),
+    "broadcast": (lambda df: df.join(F.broadcast(df.select("id")), "id"), CHECKPOINT),
+    "union with a bag": (lambda df: df.union(df.distinct()), CHECKPOINT),
+    "after a line break": (lambda df: df.withColumn("prompt", F.expr("concat(prompt, '\n', uuid())")), CHECKPOINT),
+    "column 33": (
+        lambda df: df.select("*", *(F.lit(i).alias(f"c{i}") for i in range(30)), F.expr("uuid()")),
+        CHECKPOINT,
+    ),
+}
 
 
 @pytest.fixture(scope="module")
@@ -63,11 +85,7 @@ def network(monkeypatch):
 
 @pytest.fixture
 def many_slots(monkeypatch):
-    monkeypatch.setattr(scoring_tasks, "read_default_parallelism", lambda _: SLOTS)
-
-
-def checks_retries(spark):
-    return tuple(map(int, spark.version.split(".")[:2])) >= (4, 2)
+    monkeypatch.setattr(scoring_tasks, "count_slots", lambda _: SLOTS)
 
 
 def count_jobs(spark):
@@ -91,20 +109,17 @@ def compute_busy_share(rows):
 
 @pytest.mark.versions
 @pytest.mark.parametrize("name", QUERIES)
-def test_tasks_have_equal_work_after_any_query(spark, prompts, many_slots, name, caplog):
+def test_tasks_have_equal_work_after_a_known_query(prompts, many_slots, name):
     df = QUERIES[name](prompts)
     rows = collect_tasks(df)
     expected = df.toPandas().id.tolist()
     assert (rows.id.tolist() if name in ORDERED else sorted(rows.id)) == (
         expected if name in ORDERED else sorted(expected)
     )
-    if checks_retries(spark) or name in ("scan", "sample", "limit"):
-        assert compute_busy_share(rows) > 0.9
-    else:
-        assert rows.task.nunique() >= SLOTS or "Call repartition" in caplog.text
+    assert compute_busy_share(rows) > 0.9
 
 
-@pytest.mark.parametrize("name", ["scan", "distinct", "orderBy", "udf"])
+@pytest.mark.parametrize("name", ["scan", "distinct"])
 def test_a_large_input_gets_short_tasks(prompts, monkeypatch, name):
     monkeypatch.setattr(scoring_tasks, "MIN_TASK_LIMIT", 0)
     monkeypatch.setattr(scoring_tasks, "MAX_SUMMED_WORK", 0)
@@ -115,28 +130,43 @@ def test_a_large_input_gets_short_tasks(prompts, monkeypatch, name):
     assert name not in ORDERED or rows.id.tolist() == df.toPandas().id.tolist()
 
 
-@pytest.mark.parametrize("cost", [TEXTS, RowCost(1e8)], ids=["by-work", "ranges"])
-def test_an_input_that_is_not_deterministic_is_read_once(spark, prompts, cost):
-    kept = spark.sparkContext.accumulator(0)
-
-    def draw(_):
-        is_kept = os.urandom(1)[0] < 128
-        kept.add(is_kept)
-        return is_kept
-
-    rows = collect_tasks(prompts.where(F.udf(draw, "boolean").asNondeterministic()("id")), cost)
-    assert rows.task.nunique() > 1
-    assert len(rows) == rows.id.nunique() == kept.value
+@pytest.mark.versions
+@pytest.mark.parametrize("name", UNSPLIT)
+def test_any_other_query_keeps_its_partitions_and_gets_advice(prompts, many_slots, name, caplog):
+    query, advice = UNSPLIT[name]
+    df = query(prompts)
+    assert split_for_scoring(df, ["prompt"], TEXTS) is df
+    assert advice in caplog.text
 
 
-def test_without_checked_retries_rows_are_split_by_their_features(spark, prompts, many_slots, monkeypatch, caplog):
-    monkeypatch.setattr(scoring_tasks, "RETRY_CHECK", "spark.sparkdl.absent")
-    first, second = (collect_tasks(rows.distinct()) for rows in (prompts, prompts.where("id % 3 = 0")))
-    assert first.task.nunique() == 4 * SLOTS
-    assert set(second.itertuples(index=False)) < set(first.itertuples(index=False))
-    ordered = prompts.orderBy("prompt")
-    assert split_for_scoring(ordered, ["prompt"], TEXTS) is ordered
-    assert "Call repartition(64)" in caplog.text
+def test_the_advice_for_a_sort_keeps_the_order_in_many_tasks(prompts, many_slots, caplog):
+    rows = collect_tasks(prompts.repartitionByRange(64, F.desc("id")).sortWithinPartitions(F.desc("id")))
+    assert rows.id.tolist() == list(reversed(range(ROWS)))
+    assert rows.task.nunique() == 64
+    assert not caplog.text
+
+
+@pytest.mark.versions
+def test_a_cached_query_is_split_only_if_it_is_a_scan(prompts):
+    for query, is_split in [("id % 2 = 0", True), ("uuid() < '8'", False)]:
+        df = prompts.where(query).cache()
+        assert (split_for_scoring(df, ["prompt"], TEXTS) is not df) == is_split
+        df.unpersist()
+
+
+def test_a_bucketed_table_keeps_its_partitions(spark, prompts):
+    prompts.write.bucketBy(2, "id").saveAsTable("bucketed_prompts")
+    df = spark.table("bucketed_prompts")
+    assert split_for_scoring(df, ["prompt"], TEXTS) is df
+    spark.sql("drop table bucketed_prompts")
+
+
+def test_the_default_parallelism_is_not_the_number_of_slots(spark, prompts, monkeypatch, caplog):
+    monkeypatch.setattr(type(spark.sparkContext), "defaultParallelism", 200)
+    assert "RepartitionByExpression" in (plan := explain(split_for_scoring(prompts, ["prompt"], TEXTS)))
+    assert re.search(r"RepartitionByExpression \[.*\], (\d+)", plan)[1] == "8"
+    split_for_scoring(prompts.repartition(8), ["prompt"], TEXTS)
+    assert not caplog.text
 
 
 def test_few_rows_stay_together_in_batches(prompts):
@@ -177,32 +207,20 @@ def test_copies_of_a_prompt_are_spread_and_get_the_answers_of_one_process(prompt
     assert sorted(answers.prediction) == sorted(sampler.predict_labels(answers[["prompt"]]))
 
 
-def test_other_branches_of_a_query_do_not_cost_its_order(spark, prompts):
-    prompts.createOrReplaceTempView("prompts")
-    totals = prompts.groupBy("prompt").agg(F.max("id").alias("id"))
-    for df in (
-        spark.sql("select * from prompts where id > (select avg(id) from prompts)"),
-        prompts.unionByName(totals.where("id = 0")),
-        prompts.join(F.broadcast(totals.select("id")), "id"),
-    ):
-        rows = collect_tasks(df)
-        assert rows.task.nunique() > 2
-        assert rows.id.tolist() == df.toPandas().id.tolist()
-    spark.catalog.dropTempView("prompts")
-
-
 def test_the_rows_of_a_cross_join_do_not_pass_through_one_task(prompts):
     pairs = split_for_scoring(prompts.crossJoin(prompts.select(F.col("id").alias("other"))), ["prompt"], TEXTS)
     assert "Window" not in explain(pairs)
-    assert "RoundRobinPartitioning" in explain(pairs)
+    assert "hashpartitioning(_sparkdl_position" in explain(pairs)
 
 
 @pytest.mark.versions
-def test_showing_a_few_rows_scores_a_few_rows(prompts, network, tmp_path):
-    for name, df in {"split": prompts, "chosen": prompts.repartition(2), "distinct": prompts.distinct()}.items():
-        with record_batches(tmp_path / name):
-            network.transform(df).select("prompt", "prediction", "probability").show(3)
-        assert read_ledger(tmp_path / name).rows.tolist() == [4]
+def test_a_limit_before_transform_scores_a_few_rows(prompts, network, tmp_path, caplog):
+    with record_batches(tmp_path / "ledger"):
+        scored = network.transform(prompts.limit(3))
+        scored.show()
+    assert read_ledger(tmp_path / "ledger").rows.tolist() == [3]
+    assert "Join" not in explain(scored)
+    assert "task slots" not in caplog.text
 
 
 @pytest.mark.versions
@@ -247,17 +265,20 @@ def test_scoring_one_file_uses_every_slot_and_keeps_the_order(spark, tmp_path):
 
 
 @pytest.mark.versions
-def test_cheap_scoring_splits_only_what_pays_and_can_be_read_twice(spark):
-    def numbers(partitions):
-        return spark.range(100_000, numPartitions=partitions).selectExpr("id * 1d as x")
+def test_cheap_scoring_splits_only_what_pays_and_can_be_read_twice(spark, tmp_path):
+    def numbers(files):
+        path = str(tmp_path / str(files))
+        spark.range(100_000, numPartitions=files).selectExpr("rand(0) as x").write.parquet(path)
+        return spark.read.parquet(path)
 
-    one = numbers(1)
+    one, two = numbers(1), numbers(2)
     assert split_for_scoring(one, ["x"], RowCost(1e7)) is not one
     assert split_for_scoring(one, ["x"], RowCost(1e4)) is one
     for df in (
-        numbers(2),
+        two,
+        spark.range(100_000, numPartitions=1).selectExpr("id * 1d as x"),
         one.repartition(1),
-        numbers(2).coalesce(1),
+        two.coalesce(1),
         one.distinct(),
         one.withColumn("z", F.udf(lambda x: x)("x")),
         one.observe("rows", F.count("*")),

@@ -99,31 +99,18 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
     struct = next(name for i in itertools.count() if (name := TEMPORARY_COLUMN + "_" * i) not in taken)
-    scored, result = _append_once(
-        df, score(*arguments), struct, allows_limit_pushdown=cost.is_expensive and not df.isStreaming
-    )
+    # Spark would push a filter on a plain column below the projection, and run the UDF twice. It pushes only the
+    # filters on other columns below a generator.
+    scored = df.select("*", F.explode_outer(F.array(score(*arguments))).alias(struct))
     columns = []
     for field in scorer.schema:
-        column = result[field.name]
+        column = F.col(struct)[field.name]
         as_vector = field.dataType == VECTOR and not scorer.outputs.plain_types
         size = scorer.count_entries(field.name) if as_vector else 0
         metadata = {"metadata": {"ml_attr": {"num_attrs": size}}} if size else {}
         column = _convert_array_to_ml_vector(column) if as_vector else column
         columns.append(column.alias(outputs[field.name], **metadata))
     return scored.select("*", *columns).drop(*scored.columns[len(inputs) :])
-
-
-def _append_once(df: DataFrame, call: Column, name: str, *, allows_limit_pushdown: bool) -> tuple[DataFrame, Column]:
-    """Append temporary columns that evaluate a UDF `call` once. Return the DataFrame and the result's expression.
-
-    Spark pushes a filter on a plain column below the projection, which would run the UDF twice. A generator or a join
-    stops that pushdown, while filters on other columns are still pushed down. Only the join lets a limit reach the
-    UDF's input, but its broadcast costs a small job.
-    """
-    if not allows_limit_pushdown:
-        return df.select("*", F.explode_outer(F.array(call)).alias(name)), F.col(name)
-    zero = df.sparkSession.range(1, numPartitions=1).toDF(f"{name}_zero")
-    return df.select("*", call.alias(name)).crossJoin(F.broadcast(zero)), F.array(name)[F.col(f"{name}_zero")]
 
 
 def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple[Layer, Shape]], remedy: str) -> None:
@@ -179,7 +166,7 @@ def create_scoring_udf(
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
     """
     model, params = fuse_for_inference(scorer.model, scorer.params)
-    broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data))
+    broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data), owner=scorer.params)
     outputs = scorer.outputs
     split = _enable_batch_splitting_for_large_outputs(spark, scorer)
 

@@ -39,24 +39,15 @@ PROBE_S = 10.0  # an input that takes longer to probe is not small
 
 INDENT = 3  # of an operator below its parent. That of a subquery is twice as large.
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-NODE = re.compile(r"^([ :+|-]*)(\w.*)Statistics\(sizeInBytes=([\d.E+]+) (\w+)(?:, rowCount=([\d.E+]+))?", re.M)
+# The text of an operator has several lines if a string in it does.
+NODE = re.compile(r"(\A|^[ :]*[+:]- )(?:\*\(\d+\) )?(.+?)(?=\n[ :]*[+:]- |\s*\Z)", re.M | re.S)
+STATISTICS = re.compile(r"Statistics\(sizeInBytes=([\d.E+]+) (\w+)(?:, rowCount=([\d.E+]+))?")
 # Operators that run the user's code on whole partitions or groups, so that neither its cost nor its output is known.
 TABLE_FUNCTION = re.compile(r"(MapInArrow|MapInPandas) (?!sparkdl_)|FlatMap\w*Groups|MapPartitions|MapGroups|UDTF")
 ROW_MULTIPLIER = re.compile(r"Join\b|\bCartesianProduct\b|\bGenerate\b|\bExpand\b|\bUnionLoop\b")
 OPAQUE = re.compile(r"UDF|EvalPython|LogicalRDD|ExistingRDD")
 SHUFFLE = re.compile(r"AdaptiveSparkPlan|Exchange|Subquery")
-# Operators that handle one row at a time, in order, and those with which `read_files` orders the lines of a file.
-ROW_WISE = re.compile(
-    r"Project |Filter |Relation|Range |LogicalRDD |(Local|InMemory|HiveTable)Relation |Repartition \d+, false|"
-    r"(Global|Local)Limit |Union |Sample |MapInArrow sparkdl_|(RepartitionByExpression|Sort) \[uri#"
-)
-# Operators that decide which partition a row is in. A join with a broadcast table leaves the rows in place.
-PARTITIONER = re.compile(
-    r"Aggregate |Join (?!.*rightHint=\(strategy=broadcast)|Window|Repartition(?!ByExpression \[uri#)|Rebalance|"
-    r"Sort .*, true|GlobalLimit |FlatMap\w*Groups|MapGroups|CoGroup|Union"
-)
-# Expressions and operators whose results may change with the order in which a shuffle delivers its rows.
-VARYING = re.compile(r"\b(randn?|uuid|monotonically_increasing_id|first|last|collect_\w+)\(|Sample |Limit |EvalPython")
+KEEPS_PARTITIONS = re.compile(r"Project |Filter |MapInArrow sparkdl_|Sort .*, false, Stat|\w+EvalPython")
 FIXED_PARTITIONS = re.compile(r"(?:Repartition |RepartitionByExpression \[.*\], |Range .*splits=Some\()(\d+)")
 COMPRESSED_TEXT = re.compile(r"\.(gz|deflate|zst|lz4|snappy)$")
 
@@ -91,18 +82,28 @@ class InputPlan:
         """The optimized logical plan with size estimates, or "" if Spark cannot explain the query."""
         return self._explained.partition("== Physical Plan ==")[0]
 
+    @property
+    def physical_text(self) -> str:
+        """The physical plan, or "" if Spark cannot explain the query."""
+        return self._explained.partition("== Physical Plan ==")[2]
+
+    @cached_property
+    def nodes(self) -> list[tuple[int, str]]:
+        """The indentation and the description of each operator, including those of cached queries."""
+        return [(len(prefix), operator) for prefix, operator in NODE.findall(self.text.partition("\n")[2])]
+
     @cached_property
     def operators(self) -> list[str]:
-        """The description of each operator, from the root down."""
-        return [node[1] for node in NODE.findall(self.text)]
+        """The description of each logical operator, from the root down."""
+        return [operator for _, operator in self.nodes if STATISTICS.search(operator)]
 
     @cached_property
     def sources(self) -> list[tuple[float, float]]:
         """The bytes and rows of each leaf of the plan. The rows are 0 if unknown, and the bytes infinite."""
-        nodes = NODE.findall(self.text)
-        depths = [len(node[0]) for node in nodes]
-        leaves = [node for node, below in zip(nodes, [*depths[1:], 0], strict=False) if below <= len(node[0])]
-        sizes = [(float(size) * 1024 ** UNITS.index(unit), float(rows or 0)) for _, _, size, unit, rows in leaves]
+        nodes = [(depth, each) for depth, operator in self.nodes for each in STATISTICS.findall(operator)[-1:]]
+        depths = [depth for depth, _ in nodes]
+        leaves = [each for (depth, each), below in zip(nodes, [*depths[1:], 0], strict=False) if below <= depth]
+        sizes = [(float(size) * 1024 ** UNITS.index(unit), float(rows or 0)) for size, unit, rows in leaves]
         sizes += [(0, float(rows)) for rows in re.findall(r"MapInArrow sparkdl_read_(\d+)_rows", self.text)]
         return [(size if size < UNKNOWN_BYTES else math.inf, rows) for size, rows in sizes] or [(math.inf, 0)]
 
@@ -142,9 +143,13 @@ class InputPlan:
             return _row_limits[self.df] * self.row_bytes / TASK_ROW_BYTES
         unbounded = TABLE_FUNCTION.search(self.text) or ROW_MULTIPLIER.search(self.text)
         work = math.inf if unbounded else self.source_work
-        if limit := re.match(r"GlobalLimit (\d+)", self._top_operator):
-            return min(work, int(limit[1]) * self.row_bytes / TASK_ROW_BYTES)
-        return work
+        return min(work, self.row_limit * self.row_bytes / TASK_ROW_BYTES)
+
+    @property
+    def row_limit(self) -> float:
+        """The number in a `limit` that ends the query, or infinity."""
+        limit = re.match(r"GlobalLimit (\d+)", self._top_operator)
+        return int(limit[1]) if limit else math.inf
 
     @cached_property
     def partitions(self) -> int | None:
@@ -183,40 +188,23 @@ class InputPlan:
     def _has_few_rdd_partitions(self) -> bool:
         return self._top_operator.startswith("LogicalRDD") and (self.partitions or math.inf) <= SERIAL_PARTITIONS
 
-    @property
-    def is_repeatable(self) -> bool:
-        """Whether reading the rows twice has no side effect and gives them in the same order."""
-        return all(map(ROW_WISE.match, self.operators)) and not re.search("EvalPython|JDBCRelation", self.text)
-
     @cached_property
-    def _spine(self) -> list[str]:
+    def spine(self) -> list[str]:
         """The plan's operators on the path from the root to the first leaf, excluding subqueries."""
         spine = []
         depth = -INDENT
-        for prefix, operator, *_ in NODE.findall(self.text):
-            if len(prefix) <= depth:
+        for indent, operator in self.nodes:
+            if indent <= depth:
                 break
-            if len(prefix) == depth + INDENT:
+            if indent == depth + INDENT:
                 spine.append(operator)
                 depth += INDENT
         return spine
 
     @property
-    def is_ordered(self) -> bool:
-        """Whether the row order may be meaningful, because it comes from the source or a sort and not a shuffle."""
-        deciding = (each for each in self._spine if each.startswith("Sort ") or PARTITIONER.match(each))
-        last = next((each for each in deciding if not re.match(r"GlobalLimit |Repartition \d+, false", each)), "Sort ")
-        return last.startswith(("Sort ", "Window", "Union"))
-
-    @property
     def may_expand(self) -> bool:
         """Whether the query may output far more rows than its sources have, as a cross join or `explode` does."""
         return re.search(r"NestedLoopJoin|CartesianProduct|\bGenerate\b", self._explained) is not None
-
-    @property
-    def may_vary(self) -> bool:
-        """Whether the query is nondeterministic: a retried task may produce different rows, not just a new order."""
-        return VARYING.search(self.text) is not None
 
     @property
     def may_be_pruned(self) -> bool:
@@ -225,20 +213,10 @@ class InputPlan:
         is_partitioned = any(re.search(r"/\w+=[^/]*/", path) for path in self.files)
         return self.source_bytes >= LISTED_BYTES or (is_partitioned and not has_filter)
 
-    @property
-    def chosen_partitions(self) -> int | None:
-        """The partition count from the query's `repartition` or `coalesce`, or None if none is still in effect."""
-        last = next(filter(PARTITIONER.match, self._spine), "")
-        fixed = FIXED_PARTITIONS.match(last)
-        if not last and (cached := re.search(r"InMemoryRelation [\s\S]*?((Exchange|Coalesce) .*)", self.text)):
-            fixed = re.search(r"(\d+)(\), REPARTITION_BY_NUM|$)", cached[1])
-        return int(fixed[1]) if fixed else None
-
     @cached_property
     def _top_operator(self) -> str:
         """The last operator that may change the partitions."""
-        neutral = ("Project ", "Filter ", "MapInArrow sparkdl_", "Sort [uri#", "ArrowEvalPython", "BatchEvalPython")
-        return next((operator for operator in self.operators if not operator.startswith(neutral)), "")
+        return next((operator for operator in self.operators if not KEEPS_PARTITIONS.match(operator)), "")
 
     def probe(self) -> None:
         """If the plan does not bound the rows, run a short job to see whether one task is enough for them."""
@@ -261,12 +239,12 @@ def name_reader(function: Callable[..., Any], rows: int | None = None) -> Callab
     return function
 
 
-def explain(df: DataFrame) -> str:
-    """Return what `df.explain("cost")` prints."""
+def explain(df: DataFrame, mode: str = "cost") -> str:
+    """Return what `df.explain(mode)` prints."""
     frame: Any = df
     if is_connect_session(df.sparkSession):
-        return str(frame._explain_string(mode="cost"))
-    return str(frame._sc._jvm.PythonSQLUtils.explainString(frame._jdf.queryExecution(), "cost"))
+        return str(frame._explain_string(mode=mode))
+    return str(frame._sc._jvm.PythonSQLUtils.explainString(frame._jdf.queryExecution(), mode))
 
 
 def _guess_value_bytes(kind: T.DataType) -> int:

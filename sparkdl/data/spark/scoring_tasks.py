@@ -3,8 +3,8 @@
 Spark sizes partitions by bytes, which suits a cheap model. An expensive model gets tasks of about `TASK_S` seconds,
 which balance the load, are cheap to retry, and can use executors that arrive later.
 
-Rows keep their order if the query defines one. Partitioning by row position is safe only if a retried task numbers its
-rows identically, or if Spark detects the mismatch. Otherwise rows are hash-partitioned by feature, or left in place.
+Only the queries that `_known_plans.py` recognizes are split: a scan by position, which keeps its order, and a bag by
+content. Every other query keeps its partitions.
 """
 
 from __future__ import annotations
@@ -14,19 +14,18 @@ import math
 import operator
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import reduce
 
-from pyspark.sql import Column, DataFrame, SparkSession, Window
+from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from sparkdl._typing import Shape
 from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, InputPlan
+from sparkdl.data.spark._known_plans import classify_query
 from sparkdl.data.spark.columns import quote_column, repartition_by_id
-from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, read_default_parallelism, round_to_tasks, weigh_network
+from sparkdl.data.spark.parallelism import SHUFFLE_GAIN, count_slots, round_to_tasks, weigh_network
 from sparkdl.data.stats.invalid_rows import POSITION
-from sparkdl.spark.errors import SPARK_ERRORS
 
 log = logging.getLogger(__name__)
 
@@ -39,12 +38,16 @@ MIN_TASK_LIMIT = 256  # the limit on few slots, to which dynamic allocation may 
 TASK_ROWS = 64  # fewer rows make a language model's batches inefficient
 IMAGE_BYTES = 32 << 10  # assumed size of an image file
 MAX_SUMMED_WORK = 8  # of sources whose lengths one task adds up, such as 32 MB of files
-RETRY_CHECK = "spark.sql.shuffle.orderIndependentChecksum.enableFullRetryOnMismatch"
+# In the plan of a query, or of its cached input.
+CHOSEN = re.compile(r"Repartition|Rebalance|REPARTITION_BY|REBALANCE|Coalesce ")
+CHOSEN_COUNT = re.compile(r"(?:Repartition |Coalesce |ByExpression \[.*\], )(\d+)|(\d+)\), REPARTITION_BY_NUM")
+SORT = re.compile(r"Sort .*, true, Statistics", re.S)
+REGROUPING = re.compile(r"GlobalLimit |Aggregate |Window |FlatMap\w*Groups")
 TASK = "_sparkdl_task"
 
 
 def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shape: Shape | None = None) -> DataFrame:
-    """Repartition a DataFrame if that speeds up scoring. Warn if an expensive model's tasks stay too large.
+    """Repartition a DataFrame if that is safe and speeds up scoring. Warn if an expensive model's tasks stay too few.
 
     Args:
         df: The rows to score.
@@ -61,7 +64,7 @@ def split_for_scoring(df: DataFrame, columns: Sequence[str], cost: RowCost, shap
         if cost.is_expensive and "Repartition" not in plan.text:
             log.warning("A stream is scored in one task per partition. To use more slots, call repartition on it first")
         return df
-    slots = read_default_parallelism(df.sparkSession)
+    slots = count_slots(df.sparkSession)
     return _split_expensive_rows(plan, cost, slots) if cost.is_expensive else _split_cheap_rows(plan, cost, slots)
 
 
@@ -74,10 +77,8 @@ def weigh_rows(cost: RowCost) -> Column:
 
 
 def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
-    """Repartition a cheap model's input into at most one task per slot, but only if the input is safe to reread."""
-    # An RDD may be the micro-batch of a stream, and a user who coalesces has chosen the number of output files.
-    is_candidate = plan.source_bytes < LISTED_BYTES and not re.search("LogicalRDD|Repartition ", plan.text)
-    if not (is_candidate and plan.is_repeatable):
+    """Repartition a cheap model's input into at most one task per slot, but only if the input is a scan."""
+    if plan.source_bytes >= LISTED_BYTES:
         return plan.df
     tasks = slots
     gain = 1
@@ -86,57 +87,52 @@ def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
         tasks = round_to_tasks(plan.work * weight, slots) if plan.work < math.inf else 1
         if weight <= SHUFFLE_GAIN:  # reading takes most of the time, and the split reads twice
             gain = SHUFFLE_GAIN if plan.work >= LONG_SCORING_TASKS else tasks
-    if tasks <= gain or tasks <= gain * (plan.partitions or math.inf):
+    if tasks <= gain or tasks <= gain * (plan.partitions or math.inf) or classify_query(plan) != "scan":
         return plan.df
-    return _split_into_ranges(_number_rows(plan, cost), plan, tasks)
+    return _split_by_position(_number_rows(plan, cost, is_ordered=True), tasks, is_ordered=True)
 
 
 def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
-    """Repartition an expensive model's input, unless the user has set its partitions or a retry could lose rows."""
-    df = plan.df
-    if (chosen := plan.chosen_partitions) is not None:
-        if chosen < slots:
-            log.warning("The model runs in %d of %d task slots. Call repartition with a larger number", chosen, slots)
-        return df
+    """Repartition an expensive model's input if it is a scan or a bag. Otherwise warn of too few or too long tasks."""
     partitions = plan.partitions or 0
     seconds = _estimate_scoring_s(plan, cost)
-    if partitions >= slots and (seconds is None or plan.may_be_pruned):
-        if seconds is not None and seconds / partitions > LONG_TASK_S:
-            log.warning(
-                "Each of the model's %d tasks may take %.0f minutes. Filter the rows before scoring them, or call "
-                "repartition for shorter tasks",
-                *(partitions, seconds / partitions / 60),
-            )
-        return df
     tasks = _count_tasks(seconds or 0.0, cost, slots)
+    kind = classify_query(plan)
+    if kind is None or (partitions >= slots and (seconds is None or plan.may_be_pruned)):
+        _warn_of_unsplit_rows(plan, seconds or 0.0, slots, tasks)
+        return plan.df
     is_small = (plan.source_work <= MAX_SUMMED_WORK and not plan.may_expand) or partitions == 1
     splits_by_length = is_small and bool(cost.text_chars)
     if tasks == 1 or (partitions >= max(slots, tasks / SHUFFLE_GAIN) and not splits_by_length):
-        return df
-    checks_retries = _checks_retries(df.sparkSession)
-    if not plan.is_ordered and (plan.may_vary or not checks_retries):
-        return df.repartition(tasks, *map(quote_column, plan.columns))
-    if checks_retries or (plan.is_repeatable and partitions):
-        numbered = _number_rows(plan, cost)
-        if splits_by_length:
-            return _split_by_length(numbered, cost, slots, tasks)
-        if plan.is_ordered:
-            return _split_into_ranges(numbered, plan, tasks)
-        return numbered.drop(POSITION).repartition(tasks)
-    if partitions < slots:
+        return plan.df
+    numbered = _number_rows(plan, cost, is_ordered=kind == "scan")
+    if splits_by_length:
+        return _split_by_length(numbered, cost, slots, tasks)
+    return _split_by_position(numbered, tasks, is_ordered=kind == "scan")
+
+
+def _warn_of_unsplit_rows(plan: InputPlan, seconds: float, slots: int, tasks: int) -> None:
+    """Warn if the input's own partitions are too few or too large, and name the call that gives `tasks` partitions."""
+    operators = (each for _, each in plan.nodes if "[uri#" not in each)  # without those of sparkdl's reader
+    last = next((each for each in operators if CHOSEN.search(each) or SORT.match(each) or REGROUPING.match(each)), "")
+    count = CHOSEN_COUNT.search(last)
+    partitions = plan.partitions or (int(count[1] or count[2]) if count else 0)
+    if partitions >= slots and seconds / partitions > LONG_TASK_S:
         log.warning(
-            "The model may run in few of the %d task slots, because this Spark version cannot split the rows safely in "
-            "their order. Call repartition(%d) first, and sort after scoring",
-            *(slots, tasks),
+            "Each of the model's %d tasks may take %.0f minutes. Filter the rows before scoring them, or call "
+            "repartition(%d) for shorter tasks",
+            *(partitions, seconds / partitions / 60, tasks),
         )
-    return df
-
-
-def _checks_retries(spark: SparkSession) -> bool:
-    """Return whether Spark's shuffle checksums detect a retried task whose output differs from its first attempt."""
-    with suppress(*SPARK_ERRORS):  # an older version lacks the setting
-        return str(spark.conf.get(RETRY_CHECK)).lower() == "true"
-    return False
+    if max(partitions, 1) >= slots or plan.row_limit <= TASK_ROWS:
+        return
+    if SORT.match(last):
+        advice = f"Replace orderBy(*keys) with repartitionByRange({tasks}, *keys).sortWithinPartitions(*keys)"
+    elif CHOSEN.search(last):
+        advice = f"Ask for more partitions, with repartition({tasks}) or repartition({tasks}, *keys)"
+    else:
+        # A checkpoint fixes the rows of a nondeterministic query, so that a repeated task cannot lose any.
+        advice = f"If the order of the rows does not matter, score df.localCheckpoint().repartition({tasks})"
+    log.warning("The model keeps the partitions of this query, and may use few of the %d task slots. %s", slots, advice)
 
 
 def _estimate_scoring_s(plan: InputPlan, cost: RowCost) -> float | None:
@@ -157,10 +153,10 @@ def _count_tasks(seconds: float, cost: RowCost, slots: int) -> int:
     return slots * max(least, round_to_tasks(seconds / TASK_S / slots, most))
 
 
-def _number_rows(plan: InputPlan, cost: RowCost) -> DataFrame:
+def _number_rows(plan: InputPlan, cost: RowCost, *, is_ordered: bool) -> DataFrame:
     """Append the sort key `POSITION`. If the model samples its answers, also number duplicate rows in `COPY`."""
     # The order of a shuffle's rows changes when a task is repeated, but that of their hashes does not.
-    order = F.monotonically_increasing_id() if plan.is_ordered else F.xxhash64(F.struct("*").cast("string"))
+    order = F.monotonically_increasing_id() if is_ordered else F.xxhash64(F.struct("*").cast("string"))
     numbered = plan.df.select("*", order.alias(POSITION))
     if not cost.is_sampled:
         return numbered
@@ -181,9 +177,7 @@ def _split_by_length(numbered: DataFrame, cost: RowCost, slots: int, tasks: int)
     return repartition_by_id(assigned, tasks, TASK).sortWithinPartitions(POSITION).drop(POSITION, TASK)
 
 
-def _split_into_ranges(numbered: DataFrame, plan: InputPlan, tasks: int) -> DataFrame:
-    """Range-partition the rows by `POSITION`. Spark reads the rows an extra time to sample the range bounds."""
-    if not plan.is_repeatable or "LogicalRDD" in plan.text:
-        # Both reads then come from a shuffle's files. The projection keeps Spark from dropping that shuffle.
-        numbered = numbered.repartition(POSITION).withColumn(POSITION, F.col(POSITION) + 1)
-    return numbered.repartitionByRange(tasks, POSITION).sortWithinPartitions(POSITION).drop(POSITION)
+def _split_by_position(numbered: DataFrame, tasks: int, *, is_ordered: bool) -> DataFrame:
+    """Partition the rows by `POSITION`. To keep their order, Spark reads them an extra time for the range bounds."""
+    repartition = numbered.repartitionByRange if is_ordered else numbered.repartition
+    return repartition(tasks, POSITION).sortWithinPartitions(POSITION).drop(POSITION)

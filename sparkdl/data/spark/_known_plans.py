@@ -1,0 +1,83 @@
+"""Recognize the queries whose rows may be shuffled without changing their result.
+
+After a lost executor, Spark repeats some tasks of a shuffle and keeps the output of the others. Rows are then lost and
+repeated, unless every attempt sends each row to the same partition. That holds for two kinds of query:
+
+- A *scan* gives the same rows in the same order in every attempt, so a row's position can choose its partition.
+- A *bag* gives the same rows in an undefined order, so a row's content can choose its partition.
+
+Only the operators and functions listed here count. Any other query may be nondeterministic, or may have an order or a
+partitioning that its author relies on.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Literal
+
+from sparkdl.data.spark._input_plan import InputPlan, explain
+
+FILE_FORMATS = "parquet|orc|avro|csv|json|text|xml|binaryFile|image|libsvm"
+# The physical operators are those of a cached query.
+SOURCE = re.compile(
+    rf"Relation .*\] ({FILE_FORMATS}), Statistics|FileScan ({FILE_FORMATS}) |Local(Relation|TableScan) |"
+    r"InMemoryRelation |MapInArrow sparkdl_read",
+    re.S,
+)
+ICEBERG_SCAN = re.compile(r"BatchScan .*(IcebergScan\(|\(branch=)")
+ROW_WISE = re.compile(r"Project |Filter |Generate |Union\b|ColumnarToRow")
+SHUFFLING = re.compile(r"Aggregate |Join (?!.*strategy=(broadcast|shuffle_replicate_nl))", re.S)
+CALL = re.compile(r"(\w+)\(")
+TRUNCATION = re.compile(r"\.\.\. \d+ more field")
+# Functions of their arguments alone, as query plans spell them in lower case. Sums are absent, because their rounding
+# depends on the order of the rows.
+DETERMINISTIC = re.compile(
+    r"statistics|some|(try_|ansi_)?cast|decimal|coalesce|is(not)?null|isnan|nanvl|atleastnnonnulls|knownnotnull|"
+    r"knownfloatingpointnormalized|normalizenanandzero|abs|b?round|floor|ceil|sqrt|exp|ln|log\d*|power|pmod|greatest|"
+    r"least|hash|xxhash64|md5|sha[12]|crc32|concat(_ws)?|format_string|substring(_index)?|lower|upper|initcap|"
+    r"[lr]?trim|[lr]pad|length|instr|locate|repeat|reverse|replace|translate|split|contains|startswith|endswith|rlike|"
+    r"regexp_(replace|extract)|get_json_object|array(_contains|_join)?|map|(named_)?struct|element_at|size|slice|"
+    r"(pos)?explode|year|month|day(ofmonth|ofweek|ofyear)?|hour|minute|second|date_?(add|sub|diff|format|trunc)|"
+    r"gettimestamp|(to_)?unix_timestamp|from_unixtime|input_file_name|count|min|max"
+)
+# Functions of a row's position in its partition, and of a seed that the plan has fixed.
+POSITIONAL = re.compile(r"monotonically_increasing_id|spark_partition_id|randn?")
+
+
+def classify_query(plan: InputPlan) -> Literal["scan", "bag"] | None:
+    """Return whether a query is known to be a scan or a bag, and None for any other query."""
+    if not plan.nodes or "Bucketed: " in plan.physical_text:
+        return None
+    operators = list(_iter_operators_above_sources(plan))
+    unknown = {name for name in _list_functions(plan, operators) if not DETERMINISTIC.fullmatch(name)}
+    if all(ROW_WISE.match(each) or each.startswith("Sample ") for each in operators):
+        return "scan" if all(map(POSITIONAL.fullmatch, unknown)) else None
+    # Strings that a collation makes equal are represented by whichever comes first.
+    if unknown or " collate " in plan.df.schema.simpleString():
+        return None
+    last = next((each for each in plan.spine if not each.startswith(("Project ", "Filter ", "Generate "))), "")
+    is_known = all(ROW_WISE.match(each) or SHUFFLING.match(each) for each in operators)
+    return "bag" if is_known and SHUFFLING.match(last) else None
+
+
+def _iter_operators_above_sources(plan: InputPlan) -> Iterator[str]:
+    """Yield the plan's operators, except for the known sources and the operators with which sparkdl reads files."""
+    scans = re.findall(r"BatchScan .*", plan.physical_text)
+    is_iceberg = bool(scans) and all(map(ICEBERG_SCAN.match, scans))
+    reader_depth = None
+    for depth, operator in plan.nodes:
+        if reader_depth is not None and depth > reader_depth:
+            continue
+        reader_depth = depth if operator.startswith("MapInArrow sparkdl_read") else None
+        if not (SOURCE.match(operator) or (is_iceberg and operator.startswith("RelationV2"))):
+            yield operator
+
+
+def _list_functions(plan: InputPlan, operators: list[str]) -> set[str]:
+    """Return the names of the functions that the operators call, in lower case."""
+    text = "\n".join(operators)
+    if TRUNCATION.search(text):  # only the formatted plan shows more than 25 columns
+        details = explain(plan.df.select("*"), "formatted")
+        text += "".join(re.findall(r"^\(\d+\) (?:Project|\w*Aggregate)\b.*?(?=^\(\d+\) |\Z)", details, re.M | re.S))
+    return {name.lower() for name in CALL.findall(text)}
