@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from pyspark.errors import PySparkException, PythonException
 from pyspark.sql import SparkSession
@@ -18,6 +20,8 @@ from sparkdl.errors import Cancelled, DataError, TrainingError
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_worker_python
 from sparkdl.spark_settings import read_setting
+
+T = TypeVar("T")
 
 SPARK_ERRORS: tuple[type[Exception], ...] = (Py4JError, PySparkException)  # raised by a failed job
 SPARK_ENDED: tuple[type[Exception], ...] = (*SPARK_ERRORS, OSError)  # raised once the JVM or server has stopped
@@ -39,6 +43,9 @@ CANCELLATION = re.compile(
 )
 SHUTDOWN = "because SparkContext was shut down"  # which a failure of the driver also causes
 OUT_OF_MEMORY = "java.lang.OutOfMemoryError"
+# Spark has found that a repeated task's output differs, if only in its order, and cannot undo the finished tasks.
+ROLLBACK = re.compile(r"stage with indeterminate output|indeterminate results from old attempt|cannot rollback")
+ROLLBACK_ATTEMPTS = 3
 MEMORY_ADVICE = "Restart Spark with a higher spark.driver.memory."
 
 
@@ -48,6 +55,22 @@ def find_cancellation(error: BaseException) -> Cancelled | None:
     if match is None or SHUTDOWN in match[1]:
         return None
     return Cancelled(f"A Spark job was cancelled: {match[1].partition(' SQLSTATE')[0].rstrip('. ')}.")
+
+
+def is_failed_rollback(error: BaseException) -> bool:
+    """Return whether Spark aborted a job because lost shuffle files were recomputed with other contents."""
+    return isinstance(error, SPARK_ERRORS) and ROLLBACK.search(str(error)) is not None
+
+
+def retry_failed_rollbacks(run_job: Callable[[], T]) -> T:
+    """Run a job, and repeat it after a failed rollback. The caller must verify results that the job has cached."""
+    for _ in range(ROLLBACK_ATTEMPTS - 1):
+        try:
+            return run_job()
+        except SPARK_ERRORS as error:
+            if not is_failed_rollback(error):
+                raise
+    return run_job()
 
 
 def summarize_error(error: BaseException) -> str:

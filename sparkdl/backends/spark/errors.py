@@ -11,7 +11,7 @@ from sparkdl._stopping import get_stop_request
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.data import ShardMissing
 from sparkdl.errors import SparkdlError, TrainingError
-from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, summarize_error
+from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, is_failed_rollback, summarize_error
 
 OWN = re.compile(r"^sparkdl\.errors\.(\w+): ", re.MULTILINE)
 
@@ -56,7 +56,8 @@ def record_worker_job_error(error: Exception, was_dismissed: bool) -> Exception:
 
 def is_missing_shard(error: Exception) -> bool:
     """Return whether a Spark job failed because a data shard, or Spark's cached reference to one, was lost."""
-    return _traceback_mentions_exception(ShardMissing, error) or "Checkpoint block" in str(error)
+    is_lost = "Checkpoint block" in str(error) or is_failed_rollback(error)
+    return is_lost or _traceback_mentions_exception(ShardMissing, error)
 
 
 def _traceback_mentions_exception(exception_type: type[Exception], error: Exception) -> bool:

@@ -237,6 +237,8 @@ class _ShardFormatConverter:
         """
         spec = self.spec
         positions = batch.column(POSITION).to_numpy() if POSITION in batch.schema.names else None
+        if positions is not None:
+            self.stats._receipt.add_positions("valid" if self._is_validation else "train", positions)
         problems = InvalidRowCollector(batch.num_rows, self._partition, self.stats.rows, positions=positions)
         self._stored = {}
         x = self._read_features(batch, problems)
@@ -347,6 +349,7 @@ class _ShardFormatConverter:
             valid = np.asarray(keys[spec.valid_column].to_numpy(zero_copy_only=False))
         else:
             valid = validation_mask(h, spec.random_valid_fraction, moved=self._packing._corrections.moved)
+        self.stats._receipt.checksum += int(h.sum(dtype=np.uint64))
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = StatisticsInputBatch(x, y, None if w is None else w.to_numpy(), h, self._categories)
         counted = ~valid if rows.w is None else ~valid & (rows.w > 0)

@@ -7,7 +7,7 @@ shuffle, so it copies the shard files, and goes back to the source if one is los
 
 from __future__ import annotations
 
-import uuid
+import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -27,6 +27,8 @@ from sparkdl.data.shards.regroup import read_shard_blocks, regroup_blocks
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
 from sparkdl.data.spark._disks import claim_scratch_folder, list_scratch_folders
+from sparkdl.data.spark._input_plan import InputPlan
+from sparkdl.data.spark._known_plans import classify_query
 from sparkdl.data.spark.columns import TableReader, repartition_by_id
 from sparkdl.data.spark.handles import (
     HANDLES,
@@ -42,7 +44,8 @@ from sparkdl.data.spark.parallelism import distribute_rows, distribute_scan
 from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, try_build_pyarrow_scan
 from sparkdl.data.spark.shuffle import repartition_batches, shuffle_batches
 from sparkdl.data.spark.statistics import split_into_pieces
-from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation
+from sparkdl.errors import TrainingError
+from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, retry_failed_rollbacks
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import fail_if_no_executors
 
@@ -70,12 +73,18 @@ class ShardJobs:
         key: The key that encrypts the shard files, or "".
         is_spread: Whether the copies of a row have been spread over the blocks' partitions. They were divided between
             training and validation before that.
+        checksums: The sum of the row hashes in each partition of the blocks, once shards have been written from them.
     """
 
     tables: Sequence[InputTable]
     packings: Any
     key: str = field(default="", repr=False)
     is_spread: bool = False
+    checksums: Sequence[int] = ()
+
+    def is_deterministic(self) -> bool:
+        """Return whether every attempt to read the tables is known to give the same rows."""
+        return all(classify_query(InputPlan(table.df, table.packing.spec.required_columns)) for table in self.tables)
 
     def shuffle_source(self, placement: Placement, allow_direct_read: bool) -> DataFrame | RDD[pa.RecordBatch]:
         """Convert the source rows to blocks, with one partition per shard.
@@ -107,7 +116,8 @@ class ShardJobs:
         self, blocks: DataFrame | RDD[pa.RecordBatch], placement: Placement
     ) -> DataFrame | RDD[pa.RecordBatch]:
         """Shuffle the blocks of an earlier shuffle again, into one partition per shard of `placement`."""
-        regroup = partial(_regroup_shuffled_blocks, placement, None if self.is_spread else self.packings)
+        packings = None if self.is_spread else self.packings
+        regroup = partial(_regroup_shuffled_blocks, placement, packings, self.checksums)
         if isinstance(blocks, DataFrame):
             return repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), len(placement.parts), "part")
         return repartition_batches(blocks.mapPartitions(regroup), len(placement.parts), "part")
@@ -160,7 +170,7 @@ def _pin_shuffle(df: DataFrame) -> DataFrame:
     spark = df.sparkSession
     frame: Any = df._jdf
     with fail_if_no_executors(spark.sparkContext):  # adaptive execution runs the shuffle here
-        return DataFrame(spark._jsparkSession.createDataFrame(frame.rdd(), frame.schema()), spark)
+        return DataFrame(spark._jsparkSession.createDataFrame(retry_failed_rollbacks(frame.rdd), frame.schema()), spark)
 
 
 def _get_partition_index() -> int:
@@ -192,9 +202,22 @@ def _encode_partition(
 
 
 def _regroup_shuffled_blocks(
-    placement: Placement, packings: Any, batches: Iterable[pa.RecordBatch]
+    placement: Placement, packings: Any, checksums: Sequence[int], batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    return _serialize_blocks(regroup_blocks(_deserialize_blocks(batches), placement, packings and packings.value[0]))
+    blocks = _deserialize_blocks(batches)
+    if placement.spreads_copies:  # the driver cannot compare the new hashes with the old ones
+        blocks = _verify_checksum(blocks, checksums[_get_partition_index()])
+    return _serialize_blocks(regroup_blocks(blocks, placement, packings and packings.value[0]))
+
+
+def _verify_checksum(blocks: Iterable[ShardWriterMessage], expected: int) -> Iterator[ShardWriterMessage]:
+    """Yield the blocks, and raise TrainingError unless their row hashes add up to `expected`."""
+    checksum = 0
+    for block in blocks:
+        checksum += 0 if block.rows is None else int(block.rows.column("h").to_numpy().sum())
+        yield block
+    if (checksum - expected) % 2**64:
+        raise TrainingError("The source data has changed since the fit began. Train on a fixed snapshot of the data.")
 
 
 def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -236,7 +259,8 @@ def _split_notes(blocks: Iterable[ShardWriterMessage]) -> Iterator[ShardWriterMe
         if not block.note:
             yield block
             continue
-        key = uuid.uuid4().hex
+        # Unique, and equal in every attempt, because Spark compares the outputs of a task's attempts.
+        key = f"{_get_partition_index()}-{hashlib.sha256(block.note.encode()).hexdigest()}"
         pieces = split_into_pieces(block.note)
         for number, piece in enumerate(pieces):
             yield block._replace(note=f"{key} {number} {len(pieces)} {piece}")

@@ -31,7 +31,7 @@ from sparkdl.data.spark.snapshots import checkpoint_locally
 from sparkdl.data.spark.statistics import NODES, create_tree_node, get_direct_limit, merge_in_tree, split_into_pieces
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
-from sparkdl.spark.errors import SPARK_ERRORS
+from sparkdl.spark.errors import SPARK_ERRORS, retry_failed_rollbacks
 from sparkdl.spark.executors import (
     assign_executors,
     evict_partitions,
@@ -160,7 +160,7 @@ class ShardLocationRdd:
             if executors := list_usable_executors(self.rdd.context):
                 placed = prefer_executors(placed, assign_executors(self._locate(), executors), executors)
         with fail_if_no_executors(self.rdd.context):
-            handles = tuple(sorted(placed.collect()))
+            handles = tuple(sorted(retry_failed_rollbacks(placed.collect)))
         holders = zip(handles, self._locate(), strict=True)
         # A decommissioned executor may migrate its cached locations, but not the files.
         migrated = [handle.part for handle, name in holders if self._writers.setdefault(handle, name) != name]
@@ -261,7 +261,7 @@ class ShardLocationDataFrame:
 
     def _keep(self, query: DataFrame) -> DataFrame:
         """Run a query that writes the shards, and return a DataFrame that lists them without writing them again."""
-        if (checkpoint := checkpoint_locally(query)) is not None:
+        if (checkpoint := retry_failed_rollbacks(partial(checkpoint_locally, query))) is not None:
             return checkpoint
         log.warning(
             "The Spark Connect server refuses localCheckpoint, so tasks may not run next to their data. "

@@ -7,6 +7,7 @@ can be recomputed.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import shutil
@@ -40,10 +41,11 @@ from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.spark._disks import list_scratch_folders
 from sparkdl.data.spark._writing import InputTable, ShardJobs, resolve_scratch_folder
 from sparkdl.data.spark.files import get_saved_reader_settings
-from sparkdl.data.spark.handles import CachedShardLocations, exclude_modules_from_gc
+from sparkdl.data.spark.handles import WRITE_ATTEMPTS, CachedShardLocations, exclude_modules_from_gc
 from sparkdl.data.spark.parquet_scan import is_direct_read_error
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
+from sparkdl.data.stats.receipt import MixedAttemptsError
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
@@ -184,25 +186,33 @@ def write_shards(
         packings = [table.packing for table in tables]
         key = generate_key() if read_security(df.sparkSession).encrypts_disks else ""
         jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings), key)
-        try:
-            blocks = jobs.shuffle_source(placement, allow_direct_read=True)
-            kept = jobs.plan_writing(blocks, parts, folder)
-            handles = kept.write()
-        except SPARK_ERRORS as e:
-            if not is_direct_read_error(e):
-                raise
-            blocks = jobs.shuffle_source(placement, allow_direct_read=False)
-            kept = jobs.plan_writing(blocks, parts, folder)
-            handles = kept.write()
-        info = build_data_info(
-            handles,
-            packing,
-            labels,
-            preprocess,
-            placement,
-            value_counts=value_counts,
-            _can_reread=_corrections is not None,
-        )
+        allow_direct_read = True
+        for attempt in itertools.count(1):
+            try:
+                blocks = jobs.shuffle_source(placement, allow_direct_read)
+                kept = jobs.plan_writing(blocks, parts, folder)
+                handles = kept.write()
+                info = build_data_info(
+                    handles,
+                    packing,
+                    labels,
+                    preprocess,
+                    placement,
+                    value_counts=value_counts,
+                    _can_reread=_corrections is not None,
+                    _is_deterministic=jobs.is_deterministic,
+                )
+                break
+            except SPARK_ERRORS as e:
+                if not (allow_direct_read and is_direct_read_error(e)):
+                    raise
+                allow_direct_read = False
+            except MixedAttemptsError:
+                if kept is None or attempt >= WRITE_ATTEMPTS:
+                    raise
+                log.warning("Spark has read lost rows again, with another result; writing all shards again")
+                _delete_shards(kept, folder, handles)
+                kept = None
     except BaseException as e:
         if kept is not None:  # else nothing has been written
             _delete_shards(kept, folder)
@@ -214,6 +224,7 @@ def write_shards(
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
+    jobs = replace(jobs, checksums=_list_checksums(handles))
     return SparkShards(kept, drop_statistics(handles), info, folder, partial(_regroup, jobs, blocks))
 
 
@@ -261,7 +272,13 @@ def _regroup(
         _delete_shards(kept, folder)
         raise
     log.info("regrouped %d shards into %d in %.1f s", len(shards.handles), len(handles), time.monotonic() - started)
+    if placement.spreads_copies:
+        jobs = replace(jobs, checksums=_list_checksums(handles))
     return SparkShards(kept, handles, info, folder, partial(_regroup, jobs, blocks))
+
+
+def _list_checksums(handles: Iterable[ShardHandle]) -> list[int]:
+    return [handle.train.checksum + handle.valid.checksum for handle in handles]
 
 
 def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:

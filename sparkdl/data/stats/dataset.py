@@ -30,6 +30,7 @@ from sparkdl.data.stats.invalid_rows import (
 from sparkdl.data.stats.label_stats import LabelStats
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
+from sparkdl.data.stats.receipt import RowReceipt
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
@@ -98,6 +99,7 @@ class DatasetStats:
         self.target_sample: RowSample | None = None
         self.split_extent = (1.0, 0.0)
         self._label_stats = LabelStats()
+        self._receipt = RowReceipt()
 
     def add_invalid_rows(self, findings: InvalidRowCollector) -> None:
         """Add one batch's row count and its invalid rows to the statistics."""
@@ -223,6 +225,7 @@ class DatasetStats:
         self._swatches |= other._swatches
         self._merge_label_counts(other.labels)
         self._label_stats.merge(other._label_stats)
+        self._receipt.merge(other._receipt)
         if self.moments is None:
             self.moments = other.moments
         elif other.moments is not None and other.moments.columns == self.moments.columns:
@@ -252,6 +255,7 @@ class DatasetStats:
                 "shapes": sorted(self.shapes),
                 "labels": None if self.labels is None else sorted(self.labels.items()),
                 "label_stats": self._label_stats.to_json(),
+                "receipt": vars(self._receipt),
                 "moments": None if self.moments is None else self.moments.to_json(),
                 "target": None if self.target is None else self.target.to_json(),
                 "target_sample": None if self.target_sample is None else self.target_sample.to_json(),
@@ -272,6 +276,7 @@ class DatasetStats:
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new._label_stats = LabelStats.from_json(data["label_stats"])
+        new._receipt = RowReceipt(**data.get("receipt", {}))
         new.moments = None if data["moments"] is None else Moments.from_json(data["moments"])
         new.target = None if data["target"] is None else Moments.from_json(data["target"])
         new.target_sample = None if data["target_sample"] is None else RowSample.from_json(data["target_sample"])

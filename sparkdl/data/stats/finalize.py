@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NoReturn
 
@@ -49,6 +49,7 @@ def build_data_info(
     *,
     value_counts: Mapping[str, pa.Table] | None = None,
     _can_reread: bool = False,
+    _is_deterministic: Callable[[], bool] | None = None,
 ) -> DataInfo:
     """Merge the statistics of all shards into a DataInfo.
 
@@ -76,6 +77,8 @@ def build_data_info(
     if (text := format_row_errors(stats, packing)) is not None:
         sizes = {shape: each.rows for (name, shape), each in stats.sizes.items() if name == packing.features.name}
         raise InvalidRowsError(text, spec=spec, shape=max(sizes, key=sizes.__getitem__, default=None))
+    if _is_deterministic is not None:  # the rows have passed through a shuffle
+        stats._receipt.verify(handles, _is_deterministic)
     _check_labels_and_split(stats, packing, labels, _can_reread)
     refused = _summarize_invalid_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))
