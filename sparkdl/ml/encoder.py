@@ -133,7 +133,8 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
                 f"The {encoder.modality} encoder {encoder.name!r} takes {INPUT_TYPES[encoder.modality]}, but "
                 f"{source!r} is {actual.simpleString()}."
             )
-        encode = create_udf(partial(_encode_batches, broadcast_cached(spark, encoder)), T.ArrayType(T.FloatType()))
+        shared = broadcast_cached(spark, encoder, owner=encoder)
+        encode = create_udf(partial(_encode_batches, shared), T.ArrayType(T.FloatType()))
         size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
         sources = select_sources(dataset.columns, [source])
         if not encoder.is_quantized:

@@ -27,6 +27,7 @@ from sparkdl.api.sources import create_backend
 from sparkdl.backends.spark.connect import jobs
 from sparkdl.cli.commands import predict
 from sparkdl.comm import TransportOptions
+from sparkdl.backends.spark.broadcast import share_with_tasks
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parallelism import count_reading_tasks
@@ -165,6 +166,21 @@ def score_prompts(spark: SparkSession, folder: Path) -> dict[str, Any]:
     return {"tasks": tasks, "message": message, "rows": int(read_ledger(folder / "job.csv").rows.sum())}
 
 
+def find_mapped_file(spark: SparkSession) -> str:
+    """Return the name of the file that a task maps a large shared array from."""
+    shared = share_with_tasks(spark, {"w": np.arange(100_000.0)})
+
+    def find(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        address = shared.value["w"].ctypes.data
+        for line in Path("/proc/self/maps").read_text().splitlines():
+            start, stop = (int(each, 16) for each in line.split()[0].split("-"))
+            if start <= address < stop:
+                yield pa.record_batch({"file": [Path(line.split()[-1]).name]})
+        list(batches)
+
+    return spark.range(1, numPartitions=1).mapInArrow(find, "file string").first().file
+
+
 def message_of(act: Callable[[], Any]) -> str:
     """Return the type and message of the exception that `act` raises."""
     try:
@@ -200,6 +216,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
     check_statistics_are_merged_on_the_executors(spark)
+    results["mapped"] = find_mapped_file(spark)
     results["prompts"] = score_prompts(spark, folder)
     results["cancelled"] = cancel_fits(spark)
     results["regroup"] = regroup(spark, folder)

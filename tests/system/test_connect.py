@@ -72,6 +72,7 @@ def test_an_expensive_model_gets_short_tasks_and_its_job_continues(folder: Path,
 def test_large_network_is_sent_as_an_artifact(folder: Path, results: dict[str, Any]) -> None:
     assert (folder / "model" / "weights.safetensors").stat().st_size > 4 << 20
     assert results["loaded"] == pytest.approx(results["wide"] / ROWS)
+    assert results["mapped"].startswith("sparkdl-")
 
 
 def test_search_scores_match_threads(results: dict[str, Any]) -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import re
+import subprocess
+import sys
+import time
 import uuid
 from pathlib import Path
 from typing import Any
@@ -23,6 +27,7 @@ from sparkdl.data import Category
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, ReLU, Sequential
 from sparkdl.versions import create_dataframe
+from tests.support.spark_processes import environment
 
 ROWS = 60
 CUSTOM_LAYER = """
@@ -252,3 +257,39 @@ def test_pandas_udf_fallback_keeps_large_ids(spark: SparkSession, monkeypatch: p
     model = sparkdl.fit(table, Dense(2), spec, training=Training(epochs=1), workers=1)
     rows = model.transform(create_dataframe(spark, table).coalesce(1)).collect()
     np.testing.assert_allclose([row.probability for row in rows], model.predict(table), rtol=1e-5)
+
+
+def test_the_file_of_a_dropped_model_leaves_the_scratch_disk(spark: SparkSession) -> None:
+    def share(number):
+        weights = np.full(10_000, number)
+        shared = broadcast_cached(spark, {"w": weights.copy()}, owner=weights)
+        read = F.udf(lambda _: int(shared.value["w"][0]), "int")
+        return spark.range(1).select(read("id")), Path(shared._broadcast._path)
+
+    used, used_file = share(101)
+    dropped_file = share(102)[1]
+    share(103)
+    deadline = time.monotonic() + 120
+    while dropped_file.exists() and time.monotonic() < deadline:
+        gc.collect()
+        spark._jvm.System.gc()
+        time.sleep(0.2)
+    assert not dropped_file.exists()
+    assert used_file.exists()
+    assert used.collect()[0][0] == 101
+
+
+@pytest.mark.long
+def test_a_model_that_exceeds_the_heap_names_the_setting() -> None:
+    program = """if True:
+        import numpy as np
+        from pyspark.sql import SparkSession
+        from sparkdl.backends.spark.broadcast import broadcast_cached
+        spark = SparkSession.builder.master("local[1]").config("spark.driver.memory", "480m").getOrCreate()
+        broadcast_cached(spark, {"w": np.random.default_rng(0).random(64 << 20)})
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=environment(), capture_output=True, text=True, timeout=300
+    )
+    assert "TrainingError: The heap" in done.stderr
+    assert "spark.driver.memory=1g" in done.stderr

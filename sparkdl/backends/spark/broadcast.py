@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+import math
 import pickle
 import threading
 import uuid
+import weakref
 from collections import OrderedDict, deque
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import numpy as np
@@ -14,17 +18,22 @@ from pyspark.sql import SparkSession
 from sparkdl._security import read_security
 from sparkdl.backends.spark.connect.values import broadcast_via_connect
 from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
+from sparkdl.errors import TrainingError
+from sparkdl.spark.errors import OUT_OF_MEMORY, SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import use_driver_python
 
 if TYPE_CHECKING:
     from pyspark import Broadcast  # absent from the Connect-only client package
 
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 MAX_KEPT = 8  # unpickled values that a worker keeps
+HEAP_SHARE = 0.6  # of a JVM's heap, that a broadcast can take beside Spark's own objects
+LARGE_BYTES = 256 << 20  # any heap that Spark accepts holds a smaller broadcast
 
 
 class SharedValue(Protocol[T_co]):
@@ -91,6 +100,9 @@ class _ArrayAsBytes:
 _worker_cache: OrderedDict[int, Any] = OrderedDict()
 _destroyed = deque[int](maxlen=8 * MAX_KEPT)  # on the driver
 _driver_cache: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  # on the driver, by session and content
+_newest: dict[tuple[str, str], SharedValue[Any]] = {}  # outlives its owner, since a stream may load a model per batch
+_owners = weakref.WeakValueDictionary[tuple[str, str], Any]()
+_cleaners = weakref.WeakKeyDictionary[Any, Any]()  # by gateway
 _driver_cache_lock = threading.Lock()
 
 
@@ -99,29 +111,77 @@ def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
     use_driver_python(spark)
     if is_connect_session(spark):
         return broadcast_via_connect(spark, value)
-    context = spark.sparkContext
     if isinstance(value, np.ndarray):
         sent: Any = _ArrayAsBytes(value) if read_security(spark).encrypts_disks else value
-        return BroadcastValue(context.broadcast(sent), None)
+        return BroadcastValue(_broadcast(spark, sent, value.nbytes), None)
+    data = to_bytes(value)
     # Spark's ids start anew in each application, so a destroyed one would later stand for a live value.
-    return BroadcastValue(context.broadcast(to_bytes(value)), uuid.uuid4().int)
+    return BroadcastValue(_broadcast(spark, data, len(data)), uuid.uuid4().int)
 
 
-def broadcast_cached(spark: SparkSession, value: T) -> SharedValue[T]:
+def broadcast_cached(spark: SparkSession, value: T, *, owner: object = None) -> SharedValue[T]:
     """Broadcast a value to Spark tasks, reusing an earlier broadcast with the same content. No cleanup is needed.
 
-    This keeps a streaming query that scores every batch from filling the driver's disk with model copies. Spark removes
-    a value once no query refers to it and `MAX_KEPT` newer values have been shared.
+    This keeps a streaming query that scores every batch from filling the driver's disk with model copies. A value stays
+    cached until `MAX_KEPT` newer ones have been shared, or until one has and `owner` is garbage. Classic Spark then
+    removes the value once no query refers to it.
     """
     session: Any = spark  # a Connect session has an id but no SparkContext
     key = session._session_id if is_connect_session(spark) else session.sparkContext.applicationId, hash_content(value)
     with _driver_cache_lock:
-        if key not in _driver_cache:
-            _driver_cache[key] = share_with_tasks(spark, value)
-            while len(_driver_cache) > MAX_KEPT:
-                _driver_cache.popitem(last=False)
-        _driver_cache.move_to_end(key)
-        return _driver_cache[key]
+        shared = _driver_cache.pop(key, None) or _newest.get(key)
+        if shared is None:
+            shared = share_with_tasks(spark, value)
+            if isinstance(shared, BroadcastValue):
+                _delete_file_when_unused(shared._broadcast)
+        if owner is not None and isinstance(shared, BroadcastValue) and _owners.get(key) is not owner:
+            _owners[key] = owner
+            weakref.finalize(owner, _driver_cache.pop, key, None)
+        _driver_cache[key] = shared
+        _newest.clear()
+        _newest[key] = shared
+        while len(_driver_cache) > MAX_KEPT:
+            _driver_cache.popitem(last=False)
+        return shared
+
+
+def _broadcast(spark: SparkSession, value: Any, nbytes: int) -> Broadcast[Any]:
+    """Broadcast a value of `nbytes`. The heap of the driver, and that of each executor, must hold all of them."""
+    context = spark.sparkContext
+    needed = f"{math.ceil(nbytes / HEAP_SHARE / 2**30)}g"
+    if nbytes > LARGE_BYTES and not context._jsc.sc().isLocal():
+        heap_mb = context._jsc.sc().executorMemory()
+        if nbytes > HEAP_SHARE * heap_mb * 2**20:
+            log.warning(
+                "A broadcast of %d MiB may not fit into the executors' heap of %d MiB. If executors fail, restart "
+                "Spark with spark.executor.memory=%s",
+                *(nbytes >> 20, heap_mb, needed),
+            )
+    try:
+        return context.broadcast(value)
+    except SPARK_ERRORS as error:
+        if OUT_OF_MEMORY not in str(error):
+            raise
+        raise TrainingError(
+            f"The heap of Spark's driver must hold the model's broadcast of {nbytes >> 20:,} MiB, but is too small. "
+            f"Restart Spark with spark.driver.memory={needed} or more, and on a cluster also spark.executor.memory."
+        ) from None
+
+
+def _delete_file_when_unused(broadcast: Broadcast[Any]) -> None:
+    """Make the JVM delete the driver's file of a broadcast once that is garbage. Spark deletes only its copies."""
+    internals: Any = broadcast
+    gateway = internals._sc._gateway
+    java = gateway.jvm.java
+    with suppress(TypeError, *SPARK_ERRORS):  # Java 8 has no Cleaner, and a platform may restrict Py4J
+        if gateway not in _cleaners:
+            _cleaners[gateway] = java.lang.ref.Cleaner.create()
+        invoke = java.lang.invoke
+        file = java.io.File(internals._path)
+        signature = invoke.MethodType.methodType(java.lang.Boolean.TYPE)
+        delete = invoke.MethodHandles.publicLookup().findVirtual(file.getClass(), "delete", signature).bindTo(file)
+        action = invoke.MethodHandleProxies.asInterfaceInstance(java.lang.Class.forName("java.lang.Runnable"), delete)
+        _cleaners[gateway].register(internals._jbroadcast, action)
 
 
 def _deserialize_broadcast(broadcast: Broadcast[Any]) -> Any:

@@ -17,6 +17,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import BinaryType, IntegerType, StructField, StructType
 
 from sparkdl._security import read_security
+from sparkdl.backends.spark.serialization import from_bytes, from_file, to_bytes
 from sparkdl.storage.encryption import decrypt, encrypt, generate_key
 
 T = TypeVar("T")
@@ -79,7 +80,7 @@ def broadcast_via_connect(spark: SparkSession, value: T, max_inline_bytes: int =
 
     A pickle of up to `max_inline_bytes` is embedded in the reference. A larger one is uploaded as a session artifact.
     """
-    data: bytes = cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
+    data = to_bytes(value, lead=0)
     kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large
     if len(data) <= max_inline_bytes:
         return ConnectBroadcastValue(kept, data)
@@ -115,12 +116,14 @@ def unpickle_from_arrow_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[t
         yield source, pickle.loads(b"".join(chunks[place] for place in sorted(chunks)))
 
 
-_load_bytes = functools.lru_cache(maxsize=4)(pickle.loads)
+_load_bytes = functools.lru_cache(maxsize=4)(from_bytes)
 
 
 @functools.lru_cache(maxsize=4)
 def _load_artifact(name: str, key: str) -> Any:
     from pyspark import SparkFiles  # absent from the Connect-only client package
 
+    if not key:
+        return from_file(SparkFiles.get(name))  # the workers of an executor share the mapped arrays
     with open(SparkFiles.get(name), "rb") as f:
-        return pickle.loads(decrypt(key, f.read())) if key else pickle.load(f)
+        return from_bytes(decrypt(key, f.read()))
