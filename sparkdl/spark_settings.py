@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-REFUSED_SETTING = re.compile("CONFIG_NOT_AVAILABLE|CANNOT_MODIFY_CONFIG")
+REFUSED_SETTING = re.compile("CONFIG_NOT_AVAILABLE|CANNOT_MODIFY_CONFIG|SESSION_MUTATION_IN_DECLARATIVE_PIPELINE")
 
 
 def read_setting(spark: Any, key: str, default: str = "", *, hidden: str | None = None) -> str:

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from sparkdl.api.array_pairs import convert_array_pair, convert_unlabeled_array, is_array_pair
 from sparkdl.data.io.arrow import is_list
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -63,6 +63,8 @@ def convert_frame(data: Any, spec: DataSpec | None = None) -> Any:
         data = data.to_frame()
     if is_instance(data, "pyspark.pandas", "DataFrame"):
         return _convert_pandas_on_spark(data)
+    if is_instance(data, "pyspark.sql.connect.dataframe", "DataFrame"):
+        _require_schema(data)
     if is_instance(data, "polars", "LazyFrame"):
         data = data.collect()
     if not hasattr(type(data), "__arrow_c_stream__") or any(is_instance(data, *each) for each in NATIVE_TYPES):
@@ -92,6 +94,20 @@ def convert_training_frame(data: Any, spec: DataSpec) -> Any:
 def convert_like(result: Any, data: Any) -> Any:
     """Convert an Arrow table `result` to pandas if `data` was a pandas DataFrame."""
     return result.to_pandas() if is_instance(data, "pandas", "DataFrame") else result
+
+
+def _require_schema(df: DataFrame) -> None:
+    """Fetch the schema of a Spark Connect DataFrame, which keeps it. Raise ConfigError if a pipeline forbids that."""
+    from pyspark.errors import PySparkException
+
+    try:
+        _ = df.schema
+    except PySparkException as error:  # any other error returns when the caller reads the schema
+        if "ATTEMPT_ANALYSIS_IN_PIPELINE_QUERY_FUNCTION" in str(error):
+            raise ConfigError(
+                "sparkdl must read the DataFrame's schema, which a query function of Declarative Pipelines forbids. To "
+                'score rows there, use df.withColumn("prediction", model.predict_udf()(F.struct("*"))).'
+            ) from error
 
 
 def _read_stream(data: ArrowStream) -> pa.Table | None:
