@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import functools
+import traceback
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -80,7 +81,8 @@ class MlflowModel:
         zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
-        is_tagging_udf = zone is not None and model.data.spec.has_steps and not params.get("probability")
+        is_in_udf = zone is not None and _is_called_by_spark_udf()
+        is_tagging_udf = is_in_udf and model.data.spec.has_steps and not params.get("probability")
         if params.get("named") or is_tagging_udf:
             scorer = Scorer(model.model, model.params, model.data)
             batches = reject_image_paths(read_rows(rows, model.data), model.data)
@@ -91,9 +93,16 @@ class MlflowModel:
         if not model.classes or params.get("probability"):
             return model.predict(rows)
         labels = model.predict_labels(rows)
-        if zone is not None and labels.dtype == object and _choose_label_type(model) == "double":
+        if is_in_udf and labels.dtype == object and _choose_label_type(model) == "double":
             return labels.astype(np.float64)  # spark_udf rejects object arrays for numbers, and turns NaN into null
         return labels
+
+
+def _is_called_by_spark_udf() -> bool:
+    """Return whether the caller is the function of `mlflow.pyfunc.spark_udf`, which MLflow does not tell a model."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    callers = {(frame.f_globals.get("__name__"), frame.f_code.co_name) for frame in frames}
+    return ("mlflow.pyfunc", "udf") in callers
 
 
 def build_signature(model: TrainedModel) -> Any:

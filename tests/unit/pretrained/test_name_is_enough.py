@@ -293,3 +293,17 @@ def test_an_encoder_takes_a_lora_rank(tmp_path):
     assert {shape[1] for name, shape in shapes.items() if name.endswith("lora_A")} == {3}
     with pytest.raises((ConfigError, ValueError), match='lora_rank needs tune="lora"'):
         sparkdl.fit(ROWS, {"name": BERT, "lora_rank": 3, "tune": "full"}, label="topic", **QUIET)
+
+
+@pytest.mark.filterwarnings("ignore")  # MLflow's own warnings
+def test_a_logged_tagger_returns_the_same_type_in_a_task_as_on_the_driver(spark, folders, tmp_path):
+    _, logged = log_model(folders, "tagger", tmp_path)
+
+    def describe(frames):
+        import mlflow
+
+        for frame in frames:
+            yield frame.assign(text=repr(mlflow.pyfunc.load_model(str(logged)).predict(frame)))
+
+    df = spark.createDataFrame([("my card fee",)], ["text"]).coalesce(1)
+    assert df.mapInPandas(describe, df.schema).first().text == next(describe([df.toPandas()])).text[0]
