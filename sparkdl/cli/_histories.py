@@ -9,7 +9,7 @@ from typing import Any, cast
 from sparkdl.api import TrainedModel
 from sparkdl.cli._engine import needs_spark_to_read
 from sparkdl.cli._local_predictions import write_local_table
-from sparkdl.cli._output import PredictionOutputOptions
+from sparkdl.cli._output import PredictionOutputOptions, pin_job
 from sparkdl.cli.command import parse_columns, start_session
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import open_file_dataset
@@ -72,22 +72,24 @@ def predict_histories(
     paths = [path for path in (args.data, args.future) if path]
     on_spark = on_spark or any(needs_spark_to_read(path, args.format, args.option) for path in paths)
     spark = start_session("sparkdl predict", args.master) if on_spark else None
-    future: list[Any]
-    data: Any
-    if spark is None:
-        data, *future = (DataFiles(path, args.format, args.option) for path in paths)
-    else:
-        from sparkdl.cli.predicting import read_with_training_schema, write_predictions
+    with pin_job(output, output._find_table(spark), paths, args.option) as pins:
+        future: list[Any]
+        data: Any
+        if spark is None:
+            data, *future = (DataFiles(path, args.format, args.option) for path in paths)
+        else:
+            from sparkdl.cli.predicting import read_with_training_schema, write_predictions
 
-        data, *future = (read_with_training_schema(model.data, spark, p, args.format, args.option) for p in paths)
-    given = {"k": args.top_k, "quantiles": args.quantiles, "mean": args.mean}
-    options = {name: value for name, value in given.items() if value}
-    if future:
-        options["future"] = future[0]
-    result = task.score_frame(model, data, **options)
-    inputs = task.source.columns
-    if spark is None:
-        sources = [open_file_dataset(DataFiles(path, args.format, args.option)) for path in paths]
-        write_local_table(result, inputs, sources, output)
-    else:
-        write_predictions(result, inputs, replace(output, keep=[name for name in result.columns if name in inputs]))
+            data, *future = (read_with_training_schema(model.data, spark, p, args.format, args.option) for p in paths)
+        given = {"k": args.top_k, "quantiles": args.quantiles, "mean": args.mean}
+        options = {name: value for name, value in given.items() if value}
+        if future:
+            options["future"] = future[0]
+        result = task.score_frame(model, data, **options)
+        inputs = task.source.columns
+        if spark is None:
+            sources = [open_file_dataset(DataFiles(path, args.format, args.option)) for path in paths]
+            write_local_table(result, inputs, sources, output, pins)
+        else:
+            output = replace(output, keep=[name for name in result.columns if name in inputs])
+            write_predictions(result, inputs, output, _pins=pins)

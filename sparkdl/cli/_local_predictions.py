@@ -26,6 +26,7 @@ from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.options import detect_format
 from sparkdl.errors import DataError
 from sparkdl.lake.output.folders import list_marker_columns, require_earlier_predictions
+from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import replace_folder
@@ -53,7 +54,7 @@ def is_parquet_folder(path: str) -> bool:
 
 
 def write_local_predictions(
-    scorer: Scorer, files: FileDataset, output: PredictionOutputOptions, *, job: ScoringJob | None = None
+    scorer: Scorer, files: FileDataset, output: PredictionOutputOptions, pins: Pins, *, job: ScoringJob | None = None
 ) -> dict[str, float]:
     """Score the files and write the predictions. Existing output is replaced only after the new output is complete.
 
@@ -99,12 +100,12 @@ def write_local_predictions(
             yield pa.record_batch([_cast(columns[field.name], field.type) for field in schema], schema=schema)
 
     with score_files(scorer, files, job, output.path) as results:
-        _replace_output(schema, build_batches(results), output)
+        _replace_output(schema, build_batches(results), output, pins)
     return {name: count / sum(sizes) for name, count in unseen.items()}
 
 
 def write_local_table(
-    table: pa.Table, inputs: Sequence[str], sources: Sequence[FileDataset], output: PredictionOutputOptions
+    table: pa.Table, inputs: Sequence[str], sources: Sequence[FileDataset], output: PredictionOutputOptions, pins: Pins
 ) -> None:
     """Write predictions that were computed from the columns `inputs` of `sources`, and that have rows of their own."""
     uris = [Path(file.path).absolute().as_uri() for files in sources for file in files._files]
@@ -113,17 +114,20 @@ def write_local_table(
     batches = (
         pa.record_batch(list(map(_cast, batch.columns, schema.types)), schema=schema) for batch in table.to_batches()
     )
-    _replace_output(schema, batches, output)
+    _replace_output(schema, batches, output, pins)
 
 
-def _replace_output(schema: pa.Schema, batches: Iterable[pa.RecordBatch], output: PredictionOutputOptions) -> None:
+def _replace_output(
+    schema: pa.Schema, batches: Iterable[pa.RecordBatch], output: PredictionOutputOptions, pins: Pins
+) -> None:
     def write(folder: str) -> None:
         _write_part_file(Path(folder), schema, batches, output)
+        pins.verify_input()
 
     if output.single_file:
-        write_single_file(write, LocalFiles(), output.path)
+        write_single_file(write, LocalFiles(), output.path, pins.files)
     else:
-        with replace_folder(LocalFiles(), output.path) as draft:
+        with replace_folder(LocalFiles(), output.path, pinned=pins.files) as draft:
             write(draft)
 
 

@@ -1,32 +1,33 @@
 """Resumable scoring of local files without Spark.
 
-An expensive model scores the rows in chunks, and stores each chunk's predictions under a hash of its features.
+An expensive model scores the rows in chunks, and stores each row's predictions under a hash of its features. A rerun
+skips the chunks whose rows are all stored, wherever they now are in the input.
 """
 
 from __future__ import annotations
 
 import hashlib
-import itertools
 import logging
 import os
+import uuid
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 
 import pyarrow as pa
 
 from sparkdl._counting import COUNTER, RowCounter, show_count, use_value
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.names import select_sources
 from sparkdl.data.row_cost import COPY
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
-from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.files import LocalFiles, list_folder
 
 log = logging.getLogger(__name__)
 
 MAX_PART_ROWS = 1024
+SUFFIX = ".arrows"  # of files whose names start with "_", so that Spark's readers skip them
 
 Results = Generator[tuple[pa.RecordBatch, pa.StructArray], None, None]  # input batches with their predictions
 
@@ -35,21 +36,24 @@ Results = Generator[tuple[pa.RecordBatch, pa.StructArray], None, None]  # input 
 def score_files(scorer: Scorer, files: FileDataset, job: ScoringJob | None, output: str) -> Iterator[Results]:
     """Yield an iterator of (input batch, predictions). On success, delete the predictions stored for resuming."""
     rows = sum(batch.num_rows for batch in files.batches()) if job and scorer.row_cost.is_expensive else 0
-    progress = _open_progress(job, output) if job and rows >= MIN_ROWS else None
+    progress = _open_progress(job, output, scorer) if job and rows >= MIN_ROWS else None
     if progress is None:
         yield _score_batches(scorer, files.batches())
         return
     size = min(max(rows // LEAST_PARTS, PART_ROWS), MAX_PART_ROWS)
-    parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
-    numbered = _number_copies(scorer, parts) if scorer.row_cost.is_sampled else parts
-    with closing(_continue_scoring(scorer, numbered, rows, progress)) as results:
+
+    def read_parts() -> Iterator[pa.RecordBatch]:
+        parts = (batch.slice(start, size) for batch in files.batches() for start in range(0, batch.num_rows, size))
+        return _number_copies(scorer, parts) if scorer.row_cost.is_sampled else parts
+
+    with closing(_continue_scoring(scorer, read_parts, rows, progress)) as results:
         yield results
     progress.delete()
 
 
-def _open_progress(job: ScoringJob, output: str) -> Progress | None:
+def _open_progress(job: ScoringJob, output: str, scorer: Scorer) -> Progress | None:
     try:
-        progress = job.open_progress(LocalFiles(), os.path.abspath(output))
+        progress = job.open_progress(LocalFiles(), os.path.abspath(output), scorer)
         progress.files.mkdirs(progress.folder)
     except OSError as error:
         warn_not_resumable(output, error)
@@ -72,8 +76,8 @@ def _select_features(scorer: Scorer, part: pa.RecordBatch) -> pa.RecordBatch:
     return part.select(select_sources(part.schema.names, [*scorer.data.scoring_spec.required_columns, COPY]))
 
 
-def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int = 0) -> Results:
-    """Yield each batch with its predictions. Error messages number the rows from `start`."""
+def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch]) -> Results:
+    """Yield each batch with its predictions."""
     pending = []
 
     def remember_batches() -> Iterator[pa.RecordBatch]:
@@ -81,48 +85,59 @@ def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch], start: int
             pending.append(batch)
             yield batch
 
-    for scored in scorer.score_batches(remember_batches(), split=False, start=start):
+    for scored in scorer.score_batches(remember_batches(), split=False):
         yield pending.pop(), scored
 
 
-def _continue_scoring(scorer: Scorer, parts: Iterator[pa.RecordBatch], rows: int, progress: Progress) -> Results:
-    """Yield each batch with its predictions, reusing an interrupted job's stored predictions up to the first gap."""
+def _continue_scoring(
+    scorer: Scorer, read_parts: Callable[[], Iterator[pa.RecordBatch]], rows: int, progress: Progress
+) -> Results:
+    """Yield each chunk with its predictions, which an interrupted job may have stored."""
+    positions, stored = _read_predictions(progress)
+    if positions:
+        rows = sum(part.num_rows for part in read_parts() if not positions.keys() >= {*_hash_rows(scorer, part)})
+        log.warning("Continuing a stopped job: %s rows are left to score", f"{rows:,}")
+    counter = RowCounter("scoring", rows)
     done = 0
-    for part in parts:
-        if (stored := _read_predictions(progress, _name_file(scorer, progress, part, done))) is None:
-            parts = itertools.chain([part], parts)
-            break
-        yield part, stored
-        done += part.num_rows
-    if done:
-        log.warning("Continuing a stopped job: %s rows are left to score", f"{rows - done:,}")
-    counter = RowCounter("scoring", rows - done)
     # A frozen encoder would count the rows too.
     with show_count(counter, uses_stderr=True), use_value(COUNTER, RowCounter("", 0)):
-        for part, scored in _score_batches(scorer, parts, done):
-            stream = _serialize(pa.RecordBatch.from_struct_array(scored))
-            progress.files.write_bytes(_name_file(scorer, progress, part, done), stream)
-            counter.tally.add(part.num_rows)
+        for part in read_parts():
+            keys = _hash_rows(scorer, part)
+            if positions.keys() >= {*keys}:
+                scored = stored.take([positions[key] for key in keys])
+            else:
+                (scored,) = scorer.score_batches([part], split=False, start=done)
+                stream = _serialize(pa.record_batch([pa.array(keys), scored], ["key", "scored"]))
+                progress.files.write_bytes(f"{progress.folder}/_{uuid.uuid4().hex}{SUFFIX}", stream)
+                counter.tally.add(part.num_rows)
             done += part.num_rows
             yield part, scored
 
 
-def _name_file(scorer: Scorer, progress: Progress, part: pa.RecordBatch, start: int) -> str:
-    """Return the path that stores the predictions of the chunk `part`, which begins at row `start`."""
-    features = _select_features(scorer, part)
-    digest = hashlib.sha256(_serialize(features))
-    texts = [column for column in features.columns if is_text(column.type)] if scorer.row_cost.decodes_image else []
-    for path in itertools.chain.from_iterable(column.to_pylist() for column in texts):
-        with suppress(OSError, TypeError, ValueError):  # the value is not the path of an image
-            status = os.stat(path)
-            digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
-    return os.path.join(progress.folder, f"_{start}-{digest.hexdigest()}.arrows")  # Spark's readers skip such names
+def _hash_rows(scorer: Scorer, part: pa.RecordBatch) -> list[bytes]:
+    """Hash the features of each row, and the state of the image files that they name."""
+    keys = []
+    for row in _select_features(scorer, part).to_pylist():
+        digest = hashlib.sha256(repr(row).encode())
+        for path in (value for value in row.values() if scorer.row_cost.decodes_image and isinstance(value, str)):
+            with suppress(OSError, ValueError):  # the value is not the path of an image
+                status = os.stat(path)
+                digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
+        keys.append(digest.digest())
+    return keys
 
 
-def _read_predictions(progress: Progress, path: str) -> pa.StructArray | None:
-    with suppress(OSError, pa.ArrowException):
-        return pa.ipc.open_stream(progress.files.read_bytes(path)).read_next_batch().to_struct_array()
-    return None
+def _read_predictions(progress: Progress) -> tuple[dict[bytes, int], pa.StructArray]:
+    """Return the position of each stored row by its hash, and the stored predictions."""
+    batches = []
+    for name in list_folder(progress.files, progress.folder):
+        if name.endswith(SUFFIX):
+            with suppress(OSError, pa.ArrowException):
+                stream = progress.files.read_bytes(f"{progress.folder}/{name}")
+                batches.append(pa.ipc.open_stream(stream).read_next_batch())
+    keys = (key for batch in batches for key in batch["key"].to_pylist())
+    predictions = pa.concat_arrays([batch["scored"] for batch in batches] or [pa.array([], pa.struct([]))])
+    return {key: position for position, key in enumerate(keys)}, predictions
 
 
 def _serialize(batch: pa.RecordBatch) -> bytes:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.api.filesystem import get_active_session, resolve_filesystem
+from sparkdl.api.filesystem import get_active_session, identify, resolve_filesystem
 from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS
 from sparkdl.data.names import match_column_name_case
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError
-from sparkdl.storage.files import Files, make_temporary_path
+from sparkdl.lake.output.pins import Pins, pin_input, report_conflicts
+from sparkdl.storage.files import FileInfo, Files, make_temporary_path
+from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.folders import move_into_place
+from sparkdl.storage.pinning import build_conflict, pin_replaced_files, require_unchanged
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -22,6 +27,7 @@ if TYPE_CHECKING:
 
 FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
 SEPARATORS = {"tsv": "\t", "tab": "\t", "psv": "|"}
+MISSING_TABLE_FILE = re.compile(r"(?<=DataError: )Cannot read .*(not found|FileNotFoundError).*")
 
 
 @dataclass(frozen=True)
@@ -73,6 +79,50 @@ class PredictionOutputOptions:
         return table
 
 
+@contextmanager
+def pin_job(
+    output: PredictionOutputOptions,
+    table: TableOutput | None,
+    sources: Sequence[str] = (),
+    options: Mapping[str, Any] | None = None,
+    *,
+    in_place: bool = False,
+) -> Iterator[Pins]:
+    """Pin the output and the input paths `sources`, for a block that reads and writes them, and report its conflicts.
+
+    `table` is the output as a table, if it is one, and `options` are those of the reader.
+    """
+    pins = Pins()
+    if output.overwrite and table is not None:
+        pins = table.pin(in_place=in_place)
+    elif output.overwrite and output.format.lower() in FILES:
+        pins = Pins(pin_replaced_files(resolve_filesystem(output.path), output.path))
+    checks = [pin_input(identify(path, options), options or {}) for path in sources if _can_list(path)]
+
+    def verify_input() -> None:
+        for check in checks:
+            check()
+
+    def find_cause(failure: str) -> None:
+        verify_input()
+        if missing := MISSING_TABLE_FILE.search(failure):
+            raise build_conflict(", ".join(sources), f"a data file is gone, as after a vacuum ({missing[0]})")
+        if in_place and table is None and output.overwrite:  # a late file looks like other data than the input
+            require_unchanged(output.path, pins.files, pin_replaced_files(resolve_filesystem(output.path), output.path))
+
+    with report_conflicts(output.path, find_cause):
+        yield replace(pins, verify_input=verify_input)
+
+
+def _can_list(path: str) -> bool:
+    """Return whether this process may list a path. A client of Spark Connect need not have the server's credentials."""
+    if not is_remote(path) or (spark := get_active_session()) is None:
+        return True
+    from sparkdl.spark.jobs import is_connect_session
+
+    return not is_connect_session(spark)
+
+
 def parse_output_suffix(path: str) -> tuple[str, dict[str, str]] | None:
     """Return the format and the writer options that a name such as "a.tsv.gz" implies, or None for a folder's name."""
     stem, suffix = posixpath.splitext(path.lower())
@@ -99,14 +149,14 @@ def select_output_columns(columns: Sequence[str], inputs: Sequence[str], output:
     return names
 
 
-def write_single_file(write_folder: Callable[[str], None], files: Files, path: str) -> None:
-    """Write to a temporary folder, then move its only part file to `path`."""
+def write_single_file(
+    write_folder: Callable[[str], None], files: Files, path: str, pinned: Mapping[str, FileInfo] | None = None
+) -> None:
+    """Write to a temporary folder, then move its only part file to `path`, which must still be as it was pinned."""
     draft = make_temporary_path(path)
     try:
         write_folder(draft)
-    except BaseException:
+        (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
+        move_into_place(files, f"{draft}/{part}", path, pinned)
+    finally:
         files.delete(draft)
-        raise
-    (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
-    move_into_place(files, f"{draft}/{part}", path, backup=f"{draft}/previous")
-    files.delete(draft)

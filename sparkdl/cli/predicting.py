@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -15,7 +16,7 @@ from pyspark.sql import types as T
 
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.cli._output import FILES, PredictionOutputOptions, select_output_columns, write_single_file
+from sparkdl.cli._output import FILES, PredictionOutputOptions, pin_job, select_output_columns, write_single_file
 from sparkdl.cli._text_output import FORMULA
 from sparkdl.data import DataInfo
 from sparkdl.data.io.copies import CopyTarget
@@ -26,13 +27,16 @@ from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.data.spark.location import locate
 from sparkdl.data.stats.invalid_rows import POSITION
-from sparkdl.errors import ConfigError
-from sparkdl.lake.output.folders import list_marker_columns, require_earlier_predictions
-from sparkdl.lake.output.partitions import overwrite_partitions
+from sparkdl.errors import ConfigError, ConflictError
+from sparkdl.lake.output.folders import WRITE_JOB_ID, list_marker_columns, require_earlier_predictions
+from sparkdl.lake.output.partitions import overwrite_partitions, try_writer
+from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.tables import TableOutput
 from sparkdl.spark.jobs import is_connect_session
+from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.storage.folders import replace_folder
+from sparkdl.storage.pinning import pin_files
 from sparkdl.tasks.registry import get_task
 
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
@@ -71,6 +75,7 @@ def write_predictions(
     input_rows: DataFrame | None = None,
     in_place: bool = False,
     compute: Callable[[], DataFrame] | None = None,
+    _pins: Pins | None = None,
 ) -> None:
     """Write predictions. Existing output is replaced only after the new output is complete.
 
@@ -87,33 +92,44 @@ def write_predictions(
 
     Raises:
         ConfigError: If the output exists and may not be replaced, or a partition column is not part of the output.
+        ConflictError: If another writer has changed what would be replaced.
     """
     if output.format.lower() in FILES:
         output = replace(output, format=output.format.lower())
-    table = _check_output(scored, inputs, output, in_place)
-    rows = scored
-    if compute is not None:
-        rows = compute()
-        table = _check_output(scored, inputs, output, in_place)  # another job may have written there meanwhile
-    names = select_output_columns(scored.columns, inputs, output)
-    if table is None:
-        _write_files(rows, names, output, is_resumable=compute is not None)
-    else:
-        table.write(rows.select(*map(quote_column, names)), output.partition_by, input_rows)
+    table = output._find_table(scored.sparkSession)
+    with pin_job(output, table, in_place=in_place) if _pins is None else nullcontext(_pins) as pins:
+        _check_output(scored, inputs, output, table, in_place)
+        names = select_output_columns(scored.columns, inputs, output)
+        if compute is not None:
+            _try_writing(scored.limit(0), names, output, table)
+            scored = compute()
+        if table is None:
+            _write_files(scored, names, output, pins)
+        else:
+            table.write(scored.select(*map(quote_column, names)), output.partition_by, input_rows, pins)
+
+
+def _try_writing(
+    empty: DataFrame, names: Sequence[str], output: PredictionOutputOptions, table: TableOutput | None
+) -> None:
+    """Raise the errors about column types, options and permissions that the writer would raise after the scoring."""
+    if table is not None:
+        table.check(empty.select(*map(quote_column, names)), output.partition_by)
+    elif output.format in FILES:
+        try_writer(_create_dataframe_writer(empty, names, output), empty.sparkSession, output.path, output.partition_by)
 
 
 def _check_output(
-    scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions, in_place: bool
-) -> TableOutput | None:
-    """Raise ConfigError if the output may not be written. Return its `TableOutput`, or None for plain files."""
+    scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions, table: TableOutput | None, in_place: bool
+) -> None:
+    """Raise ConfigError if the output may not be written."""
     spark = scored.sparkSession
-    table = output._find_table(spark)
     markers = list_marker_columns(scored.columns, inputs)
     keeps_input = {*inputs} <= {*select_output_columns(scored.columns, inputs, output)}
     if table is not None:
         if not (in_place and keeps_input):
             table.require_earlier_predictions(markers)
-        return table
+        return
     options = {name.lower(): str(value).lower() for name, value in output.options.items()}
     spark_options = {name: value for name, value in output.options.items() if name.lower() != "escapeformulas"}
     check_file_options(spark, output.format, spark_options, writing=True)
@@ -128,32 +144,46 @@ def _check_output(
         require_earlier_predictions(
             location, scored, markers, output.partition_by, has_header=has_header, keeps_input=keeps_input
         )
-    return None
 
 
-def _write_files(
-    scored: DataFrame, names: Sequence[str], output: PredictionOutputOptions, *, is_resumable: bool
-) -> None:
+def _write_files(scored: DataFrame, names: Sequence[str], output: PredictionOutputOptions, pins: Pins) -> None:
     """Write plain files, or hand the rows to the connector of another format than Delta and Iceberg."""
     spark = scored.sparkSession
     writer = _create_dataframe_writer(scored, names, output)
     files = resolve_filesystem(output.path)
     path = anchor_local_path(to_spark_url(output.path, spark), spark)
-    # A killed job must leave nothing at the path, or the same command would be refused.
-    needs_draft = is_resumable and not is_connect_session(spark) and path.partition("://")[0] not in OBJECT_SCHEMES
+    # An object store would copy a draft, and a client of Spark Connect may not see it.
+    avoids_draft = is_connect_session(spark) or path.partition("://")[0] in OBJECT_SCHEMES
+
+    def write_draft(draft: str) -> None:
+        writer.save(draft)
+        pins.verify_input()
+
     with translate_spark_errors():
         exists = output.format in FILES and files.exists(path)
         if output.single_file:
-            write_single_file(lambda draft: writer.option("maxRecordsPerFile", 0).save(draft), files, path)
+            writer.option("maxRecordsPerFile", 0)
+            write_single_file(write_draft, files, path, pins.files)
         elif output.format not in FILES:
-            writer.mode("overwrite" if output.overwrite else "error").save(path)
-        elif not (exists or needs_draft):
-            writer.save(path)
-        elif exists and output.partition_by:
-            overwrite_partitions(lambda: writer, files, path, len(output.partition_by))
+            writer.mode("overwrite" if output.overwrite else "error")
+            write_draft(path)
+        elif exists and output.partition_by and output.overwrite:
+            overwrite_partitions(writer, files, path, len(output.partition_by), pins)
+        elif avoids_draft and not exists:
+            _write_new_folder(write_draft, files, path)
         else:
-            with replace_folder(files, path) as draft:
-                writer.save(draft)
+            with replace_folder(files, path, pinned=pins.files) as draft:
+                write_draft(draft)
+
+
+def _write_new_folder(write: Callable[[str], None], files: Files, path: str) -> None:
+    """Write without a draft. If the input has changed, remove the result, unless another job's files are among it."""
+    try:
+        write(path)
+    except ConflictError:
+        if len({(match := WRITE_JOB_ID.search(name)) and match[0] for name in pin_files(files, path)}) == 1:
+            files.delete(path)
+        raise
 
 
 def _create_dataframe_writer(

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from hashlib import blake2b
 
 from pyspark.sql import DataFrame
 
 from sparkdl.api.filesystem import identify
 from sparkdl.data.tables.scans import reraise_as_data_error
-from sparkdl.lake.output.delta import DeltaWriter
+from sparkdl.lake.output.delta import DeltaWriter, identify_files, select_files, sign_files
+from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.tables import create_delta_writer, require_room_for_table, vectors_to_arrays
 
 
@@ -38,15 +38,15 @@ class DeltaOutput:
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     def is_up_to_date(self) -> bool:
-        """Return whether the table's partition was already written from the same model and input data."""
+        """Return whether the partition has exactly the files that were written from the same model and input data."""
         table = self._table_writer.open_table()
-        application, version = self._transaction
         with reraise_as_data_error(f"Cannot open {self.path}"):
-            if table is None or table.transaction_version(application) != version:
+            if table is None or (signature := table.transaction_version(self._application)) is None:
                 return False
-            return bool(table.file_uris(file_pruning_predicate=[(self.column, "=", self.value)]))
+            files = identify_files(select_files(table, [{self.column: self.value}]))
+            return bool(signature == sign_files(self.source, files))
 
-    def write(self, rows: DataFrame) -> int:
+    def write(self, rows: DataFrame, *, _pins: Pins | None = None) -> int:
         """Overwrite the table's partition with a DataFrame, and return the number of rows written.
 
         An empty DataFrame leaves the table unchanged.
@@ -54,9 +54,11 @@ class DeltaOutput:
         Raises:
             ConfigError: If the path holds other files, or the table uses an unsupported feature.
             DataError: If the rows do not match the table's column types or violate one of its constraints.
+            ConflictError: If another writer changes the partition meanwhile.
         """
+        transaction = self._application, self.source
         return self._table_writer.write(
-            vectors_to_arrays(rows), [self.column], value=self.value, transaction=self._transaction
+            vectors_to_arrays(rows), [self.column], value=self.value, transaction=transaction, pins=_pins
         )
 
     @cached_property
@@ -66,7 +68,6 @@ class DeltaOutput:
         return create_delta_writer(location, self.options)
 
     @property
-    def _transaction(self) -> tuple[str, int]:
-        """The Delta application id and version that make the write idempotent. The version is a hash of `source`."""
-        version = int.from_bytes(blake2b(self.source.encode(), digest_size=8).digest(), "big") >> 1
-        return f"{self.writer} {self.column}={self.value}", version
+    def _application(self) -> str:
+        """The Delta application id, under which the log records the last write of the partition."""
+        return f"{self.writer} {self.column}={self.value}"

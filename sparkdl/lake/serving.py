@@ -7,6 +7,7 @@ import os
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -28,7 +29,8 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.output.copies import CopiedColumns
 from sparkdl.lake.output.folders import require_earlier_predictions
-from sparkdl.lake.output.partitions import overwrite_partitions
+from sparkdl.lake.output.partitions import overwrite_dynamically, overwrite_partitions, try_writer
+from sparkdl.lake.output.pins import Pins, report_conflicts
 from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.lake.output.resuming import ResumableScoring
 from sparkdl.lake.output.tables import TableOutput, find_table_output
@@ -37,10 +39,13 @@ from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import select_labeled
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.sources import open_source
+from sparkdl.lake.sources.base import verify_reads
 from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.validation.quarantine import Quarantine
+from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.filesystems import is_remote, is_within
+from sparkdl.storage.pinning import pin_replaced_files
 from sparkdl.tasks.registry import get_task
 
 log = logging.getLogger(__name__)
@@ -163,6 +168,7 @@ def score_partition(
         DataError: If the partition is missing or empty, or its rows violate a constraint of the Delta table.
         ConfigError: If no version is in production, a required `lake_sql` is missing, or `out` is the lake, holds other
             files or is a table that cannot be written.
+        ConflictError: If another writer changes the rows that are read or replaced. Repeat the call.
     """
     version, model = served.load_production_model()
     about = served.registry.version(version).about
@@ -182,6 +188,13 @@ def score_partition(
     spec, info = task.describe_input(model.data)
     with waits, ExitStack() as stack:
         source = stack.enter_context(closing(open_source(spark, config, spec=spec, info=info, _copies=copies.target)))
+        stack.enter_context(report_conflicts(str(out), partial(verify_reads, source)))
+        uses_deltalake = table is not None and table.prefers_deltalake()
+        if table is None:
+            pins = Pins(pin_replaced_files(locate(spark, str(out)).files, str(out)))
+        else:
+            pins = table.pin(prefer_deltalake=uses_deltalake)
+        pins = replace(pins, verify_input=partial(verify_reads, source))
         manifest = source.list_partitions(value)
         _require_partition(manifest, value, config)
         needed = task.select_scoring_partitions(_list_sound_partitions(served.registry, manifest, value, about), value)
@@ -192,7 +205,7 @@ def score_partition(
         ]
         inputs += [f"{name}={_identify_option(option)}" for name, option in score_options.items()]
         delta = DeltaOutput(str(out), column, value, f"sparkdl {served.registry.name}", " ".join(inputs), options or {})
-        if table is not None and table.prefers_deltalake() and delta.is_up_to_date():
+        if uses_deltalake and delta.is_up_to_date():
             return version, None
         features = source.read(manifest, needed)
         score = partial(_predict_with_version_column, version=version, model=model, options=score_options)
@@ -209,15 +222,16 @@ def score_partition(
             table.require_earlier_predictions([task.result_column])
         if keeps_input_rows:  # by which the finished predictions are recognized
             choices = (version, served.int8, served.tolerant, served._options)
-            model_path = served.registry.version(version).model_path
-            job = ScoringJob(f"{config.path or config.table} {value}", model_path, choices)
+            job = ScoringJob(f"{config.path or config.table} {value}", choices)
             scoring = stack.enter_context(ResumableScoring(job, model._scorer, score, str(out), table, options or {}))
+            if scoring.scorer.row_cost.is_expensive:
+                _try_writing(copies.select(scored).limit(0), str(out), column, table, options or {})
             scored = scoring.run(features, scored)
         scored = copies.select(scored)
         if table is None:
-            rows = _write_parquet(scored, str(out), column, options or {})
+            rows = _write_parquet(scored, str(out), column, options or {}, pins)
         else:
-            rows = _write_table(scored, features, table, delta)
+            rows = _write_table(scored, features, table, delta, pins, uses_deltalake)
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
@@ -312,19 +326,33 @@ def _restore_lake_config(
     return LakeConfig(**settings)
 
 
-def _write_table(scored: DataFrame, features: DataFrame, table: TableOutput, delta: DeltaOutput) -> int:
+def _try_writing(
+    empty: DataFrame, out: str, column: str, table: TableOutput | None, options: Mapping[str, str]
+) -> None:
+    """Raise the errors about column types, options and permissions that the writer would raise after the scoring."""
+    if table is None:
+        try_writer(
+            empty.write.format("parquet").partitionBy(column).options(**options), empty.sparkSession, out, [column]
+        )
+    else:
+        table.check(empty.withColumn(column, _convert_partition_column(empty.schema[column], table)), [column])
+
+
+def _write_table(
+    scored: DataFrame, features: DataFrame, table: TableOutput, delta: DeltaOutput, pins: Pins, uses_deltalake: bool
+) -> int:
     """Replace one partition of a table, and return the number of rows written.
 
     deltalake is preferred, because the connector cannot record which model and input a partition came from.
     """
     partition = _convert_partition_column(scored.schema[delta.column], table)
     scored = scored.withColumn(delta.column, partition)
-    if table.prefers_deltalake(scored):
-        return delta.write(scored)
+    if uses_deltalake and table.prefers_deltalake(scored):
+        return delta.write(scored, _pins=pins)
     with translate_spark_errors():
         rows = features.count()
     if rows:
-        table.write(scored, [delta.column], features.withColumn(delta.column, partition))
+        table.write(scored, [delta.column], features.withColumn(delta.column, partition), pins)
     return rows
 
 
@@ -340,7 +368,7 @@ def _convert_partition_column(field: StructField, table: TableOutput) -> Column:
     return column
 
 
-def _write_parquet(scored: DataFrame, path: str, partition: str, options: Mapping[str, str]) -> int:
+def _write_parquet(scored: DataFrame, path: str, partition: str, options: Mapping[str, str], pins: Pins) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
     location = locate(scored.sparkSession, path)
     observations = []
@@ -352,7 +380,11 @@ def _write_parquet(scored: DataFrame, path: str, partition: str, options: Mappin
 
     url = anchor_local_path(to_spark_url(path, scored.sparkSession), scored.sparkSession)
     with translate_spark_errors():
-        overwrite_partitions(create_writer, location.files, url, 1)
+        may_be_invisible = is_connect_session(scored.sparkSession) and not location.files.exists(url)
+        if may_be_invisible and overwrite_dynamically(create_writer(), url):
+            pins.verify_input()
+        else:
+            overwrite_partitions(create_writer(), location.files, url, 1, pins)
     return int(observations[-1].get["rows"])
 
 

@@ -10,9 +10,10 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 
 from sparkdl.errors import ConfigError
-from sparkdl.storage.files import INCOMPLETE, Files, PathExistsError, list_folder
+from sparkdl.storage.files import INCOMPLETE, FileInfo, Files, PathExistsError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectStoreFiles
+from sparkdl.storage.pinning import pin_replaced_files, require_unchanged
 
 log = logging.getLogger(__name__)
 
@@ -62,16 +63,17 @@ def publish_folder(
 
 
 @contextmanager
-def replace_folder(files: Files, path: str) -> Iterator[str]:
+def replace_folder(files: Files, path: str, *, pinned: Mapping[str, FileInfo] | None = None) -> Iterator[str]:
     """Yield a temporary path that replaces `path` if the context exits without an error.
 
     Raises:
         ConfigError: If another job is writing to `path`.
+        ConflictError: If `pinned` is given, and `path` no longer has exactly those files.
     """
     path = path.rstrip("/")
     with (
         Lock(files, _build_hidden_sibling_path(path, "lock"), path),
-        _write_via_temporary_folder(files, path) as staging,
+        _write_via_temporary_folder(files, path, pinned) as staging,
     ):
         yield staging
 
@@ -93,7 +95,7 @@ def find_complete_folder(files: Files, path: str, names: Collection[str]) -> str
 
 
 @contextmanager
-def _write_via_temporary_folder(files: Files, path: str) -> Iterator[str]:
+def _write_via_temporary_folder(files: Files, path: str, pinned: Mapping[str, FileInfo] | None = None) -> Iterator[str]:
     """Yield a temporary path to write to, and rename it to `path` if the context exits without an error.
 
     Temporary folders left by earlier writes are then deleted.
@@ -101,7 +103,7 @@ def _write_via_temporary_folder(files: Files, path: str) -> Iterator[str]:
     staging = _build_hidden_sibling_path(path, f"new-{secrets.token_hex(4)}")
     try:
         yield staging
-        move_into_place(files, staging, path, backup=_build_hidden_sibling_path(path, f"old-{secrets.token_hex(4)}"))
+        move_into_place(files, staging, path, pinned)
     finally:
         files.delete(staging)
     _delete_leftover_temporary_folders(files, path)
@@ -130,17 +132,39 @@ def _match_temporary_folder_name(folder_name: str, candidate_name: str) -> re.Ma
     return re.fullmatch(rf"\.{re.escape(folder_name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", candidate_name)
 
 
-def move_into_place(files: Files, staging: str, path: str, *, backup: str) -> None:
-    """Rename `staging` to `path`. What was there moves to `backup`, and returns if the rename fails."""
+def move_into_place(files: Files, staging: str, path: str, pinned: Mapping[str, FileInfo] | None = None) -> None:
+    """Rename `staging` to `path`, and delete what was there. It stays if the rename fails.
+
+    Raises:
+        ConflictError: If `pinned` is given, and `path` no longer has exactly those files.
+    """
+    if pinned is not None:
+        require_unchanged(path, pinned, pin_replaced_files(files, path))
     if not files.exists(path):
         files.rename(staging, path)
         return
+    backup = _build_hidden_sibling_path(path, f"old-{secrets.token_hex(4)}")
     files.rename(path, backup)
     try:
+        if pinned is not None:  # a file may have arrived since the check. A rename that copies changes all times
+            moved = {name: file.size for name, file in pin_replaced_files(files, backup).items()}
+            require_unchanged(path, {name: file.size for name, file in pinned.items()}, moved)
         files.rename(staging, path)
     except BaseException:
-        files.rename(backup, path)
+        _restore(files, backup, path)
         raise
+    files.delete(backup)
+
+
+def _restore(files: Files, backup: str, path: str) -> None:
+    """Move a backup to its path again. If another writer has recreated the path, keep its files too."""
+    if not files.exists(path):
+        files.rename(backup, path)
+        return
+    with suppress(NotADirectoryError):
+        for name in {*list_folder(files, backup)} - {posixpath.basename(backup)}:  # Hadoop lists a file as itself
+            _restore(files, f"{backup}/{name}", f"{path}/{name}")
+    files.delete(backup)
 
 
 def _delete_leftover_temporary_folders(files: Files, path: str) -> None:

@@ -34,6 +34,7 @@ PART_FILE = re.compile(r"([^/]+=[^/]*/)*part-\d+[-\w]*(\.\w+)*(?<!\.bak)")
 BOOKKEEPING = re.compile(
     r"([^/]+=[^/]*/)*(_SUCCESS|_(common_)?metadata|_(started|committed)_\w+|\.[^/]+\.crc|[^/]*_\$folder\$|\.gitkeep"
     rf"|{SYSTEM_FILE}|(_temporary|\.spark(dl)?-staging-[^/]+|scored-[0-9a-f]{{32}})/.*"
+    r"|\.sparkdl\.lock[.\w]*"
     r"|\.[^/=]+=[^/]*\.(lock(\.alive)?|(new|old)-[0-9a-f]{8}/.*))"  # from replacing a partition's folder
 )
 # Names of the files by which schedulers and file managers mark a folder.

@@ -29,6 +29,10 @@ LEASE_S = 35.0  # a lock expires after this long without a heartbeat
 POLL_S = 0.25
 
 
+class LockHeldError(ConfigError):
+    """Another job that is still running holds a lock."""
+
+
 class Lock:
     """Context manager that gives one job exclusive access to a resource.
 
@@ -72,7 +76,7 @@ class Lock:
             if running is False or now - changed_at > LEASE_S:
                 self._remove_stale_lock_file(state)
             elif (running or alive) and now >= deadline:
-                raise ConfigError(
+                raise LockHeldError(
                     f"{self.what} is in use by {_format_owner(state.owner)}. Wait for that job to finish, or use "
                     f"another path. If the job is no longer running, delete {self.path}."
                 )

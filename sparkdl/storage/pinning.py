@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 
 from sparkdl.credentials import redact
-from sparkdl.errors import ConflictError
+from sparkdl.errors import Cancelled, ConflictError
 from sparkdl.storage.files import FileInfo, Files, to_local_path
 from sparkdl.storage.markers import is_hidden
+
+log = logging.getLogger(__name__)
 
 
 def build_conflict(subject: str, change: str) -> ConflictError:
@@ -27,17 +31,48 @@ def require_unchanged(
             raise build_conflict(subject, f"{name or 'the file'} was {verb}")
 
 
-def pin_files(files: Files, path: str) -> dict[str, FileInfo]:
-    """Map the relative path of each file that readers see below `path` to its identity.
+@contextmanager
+def blame_other_writers(check: Callable[[str], None]) -> Iterator[None]:
+    """Replace the block's error with the conflict that may have caused it, such as a file that a compaction deleted.
 
-    A single file has the name "", and a missing path has no files.
+    `check` receives the error's traceback, and raises ConflictError if it finds a change.
+    """
+    try:
+        yield
+    except (ConflictError, Cancelled):
+        raise
+    except Exception:
+        try:
+            check(traceback.format_exc())
+        except ConflictError:
+            raise
+        except Exception as e:  # keep the original error
+            log.debug("Could not check for other writers: %s", type(e).__name__)
+        raise
+
+
+def is_visible(name: str) -> bool:
+    """Return whether readers see the file or folder with this relative path."""
+    return not any(map(is_hidden, name.split("/")))
+
+
+def pin_files(files: Files, path: str, *, select: Callable[[str], bool] = is_visible) -> dict[str, FileInfo]:
+    """Map the relative path of each file below `path` to its identity.
+
+    A single file has the name "", and a missing path has no files. `select` must accept the relative paths of a file
+    and of its parent folders.
     """
     with suppress(FileNotFoundError, NotADirectoryError):
-        found = list(files.walk(path) if hasattr(files, "walk") else _walk_local_files(to_local_path(path), ""))
+        found = list(files.walk(path) if hasattr(files, "walk") else _walk_local_files(to_local_path(path), "", select))
         if not found and hasattr(files, "stat"):  # object stores list only folders
             found = [files.stat(path)]
-        return {file.name: file for file in found if not any(map(is_hidden, file.name.split("/")))}
+        return {file.name: file for file in found if select(file.name)}
     return {}
+
+
+def pin_replaced_files(files: Files, path: str) -> dict[str, FileInfo]:
+    """Pin all that replacing `path` would delete. Hidden files count, because other writers stage their rows so."""
+    return pin_files(files, path, select=lambda _: True)
 
 
 def tag_local_file(status: os.stat_result) -> str:
@@ -49,12 +84,12 @@ def tag_local_file(status: os.stat_result) -> str:
     return f"{status.st_mtime_ns} {status.st_ctime_ns}"
 
 
-def _walk_local_files(path: str, name: str) -> Iterator[FileInfo]:
-    with suppress(FileNotFoundError, PermissionError):  # deleted during the listing, or left for the reader to report
+def _walk_local_files(path: str, name: str, select: Callable[[str], bool]) -> Iterator[FileInfo]:
+    with suppress(OSError):  # deleted during the listing, or left for the reader to report
         if not os.path.isdir(path):
             status = os.stat(path)
             yield FileInfo(name, status.st_size, status.st_mtime_ns // 1_000_000, tag_local_file(status))
             return
         for entry in os.listdir(path):
-            if not is_hidden(entry):
-                yield from _walk_local_files(os.path.join(path, entry), f"{name}/{entry}".lstrip("/"))
+            if select(inner := f"{name}/{entry}".lstrip("/")):
+                yield from _walk_local_files(os.path.join(path, entry), inner, select)

@@ -14,7 +14,7 @@ import sparkdl
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.cli.commands import predict
 from sparkdl.config import from_dict
-from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.errors import ConfigError, ConflictError, SparkdlError
 from sparkdl.lake import Registry, ServedModel, retrain, score_partition
 from sparkdl.lake.output import resuming
 from tests.support.pretrained import GOLDEN
@@ -172,17 +172,44 @@ def test_an_unsuitable_output_is_refused_before_and_after_scoring(spark, folder,
         return score(*arguments)
 
     monkeypatch.setattr(resuming.ResumableScoring, "run", score_and_occupy)
-    for _ in range(2):  # the second time, scoring would fail to create the folder
-        with pytest.raises(ConfigError, match=r"notes\.txt"):
+    for error in (ConflictError, ConfigError):  # the second time, scoring would fail to create the folder
+        with pytest.raises(error, match=r"notes\.txt"):
             run(folder, "out", "--overwrite")
     assert os.listdir(folder / "out") == ["notes.txt"]
+
+
+@pytest.mark.parametrize(
+    ("out", "options", "message"),
+    [
+        ("in.parquet/out", [], "in.parquet"),
+        ("out", ["--output-format", "text"], "(?i)text"),
+        ("out", ["--keep", "absent"], "absent"),
+        ("out", ["--output-option", "compression=absent"], "absent"),
+        ("out", ["--output-format", "delta", "--partition-by", "probability"], "cannot partition"),
+    ],
+    ids=["path", "types", "columns", "option", "table"],
+)
+def test_an_output_that_cannot_be_written_is_refused_before_scoring(spark, folder, tmp_path, out, options, message):
+    with record_batches(tmp_path / "ledger"), pytest.raises(SparkdlError, match=message):
+        run(folder, out, *options)
+    assert read_ledger(tmp_path / "ledger").empty
+    assert sorted(os.listdir(folder)) == ["in.parquet", "model"]
+
+
+@pytest.mark.parametrize("options", [[], ["--int8", "--embeddings"]], ids=["plain", "int8-embeddings"])
+def test_a_model_of_transformers_continues(folder, count_rows, options):
+    shutil.rmtree(folder / "model")
+    shutil.copytree(GOLDEN / "bert", folder / "model")
+    REVIEWS[:320].to_parquet(folder / "in.parquet")
+    count_rows(lambda: run(folder, "out", *options), 200)
+    assert 0 < count_rows(lambda: run(folder, "out", *options)) < 200
 
 
 def test_an_input_that_keeps_changing_is_read_once(spark, folder):
     model = sparkdl.load(folder / "model")
     draw = F.udf(lambda: os.urandom(8).hex()).asNondeterministic()
     rows = spark.range(300).withColumn("text", draw())
-    job = resuming.ScoringJob("rows", str(folder / "model"), ())
+    job = resuming.ScoringJob("rows", ())
     with resuming.ResumableScoring(job, model._scorer, model.transform, str(folder / "out"), None, {}) as scoring:
         scored = scoring.run(rows, model.transform(rows))
         assert scored.toPandas().id.tolist() == list(range(300))

@@ -30,7 +30,7 @@ from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._histories import predict_histories
 from sparkdl.cli._local_predictions import is_parquet_folder, needs_spark_to_write, write_local_predictions
 from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
-from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix
+from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix, pin_job
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_key_value_option,
@@ -231,18 +231,20 @@ def _score_without_spark(
 ) -> dict[str, float] | None:
     """Write the predictions and return the fractions of unseen categories, or return None if the input needs Spark."""
     source = DataFiles(args.data, args.format, args.option)
-    files = model._task.open_local_files(model.data, source, CopyTarget(output.format.lower()))
-    if files is None:
-        return None
-    files.require_columns(model.data.scoring_spec.required_columns, args.data)
-    scorer = _create_scorer(args, model, files.schema.names, is_table=False)
-    return write_local_predictions(scorer, files, output, job=_describe_job(args, scorer))
+    with pin_job(output, None, [args.data], args.option, in_place=is_within(args.data, args.out)) as pins:
+        files = model._task.open_local_files(model.data, source, CopyTarget(output.format.lower()))
+        if files is None:
+            return None
+        pins.verify_input()
+        files.require_columns(model.data.scoring_spec.required_columns, args.data)
+        scorer = _create_scorer(args, model, files.schema.names, is_table=False)
+        return write_local_predictions(scorer, files, output, pins, job=_describe_job(args, scorer))
 
 
 def _describe_job(args: argparse.Namespace, scorer: Scorer) -> ScoringJob:
     options = (args.int8, args.skip_invalid, args.embeddings, args.top_k, args.target, args.baseline)
     columns = [scorer.outputs.get_column_name(key) for key in scorer.arrow_schema.names]
-    return ScoringJob(args.data, args.model, (*options, *scorer.arrow_schema.names, *columns))
+    return ScoringJob(args.data, (*options, *scorer.arrow_schema.names, *columns))
 
 
 def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: SparkSession) -> dict[str, float]:
@@ -256,32 +258,47 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
     in_place = _is_in_place(args, spark)
     table = output._find_table(spark)
     is_table = table is not None or output.format.lower() not in FILES
-    copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
-    rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=copies.target)
-    scorer = _create_scorer(args, model, rows.columns, is_table=is_table)
+    with pin_job(output, table, [args.data], args.option, in_place=in_place) as pins:
+        copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
+        rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=copies.target)
+        pins.verify_input()
+        scorer = _create_scorer(args, model, rows.columns, is_table=is_table)
+        if in_place and table is not None and table.format == "iceberg":
+            rows = _drop_empty_output_columns(rows, scorer)
 
-    def score(part: DataFrame) -> DataFrame:
-        return transform(part, scorer).drop(UNSEEN_COLUMN)
+        def score(part: DataFrame) -> DataFrame:
+            return transform(part, scorer).drop(UNSEEN_COLUMN)
 
-    scored = score(rows)
-    unseen = model.measure_unseen_categories(rows)
-    inputs = list(map_copied_columns(rows.columns))
-    if output.keep is None:  # the paths identify the images of a folder
-        images = {field.name for field in rows.schema if CONTENT_KEY in field.metadata}
-        output = replace(output, keep=[name for name in inputs if name not in images])
-    copied = copies.select(rows)
-    copies.warn_about_changes(copies.select(scored), output.keep or (), inputs)
-    copies.warn_about_empty_partition_values(copied)
-    with ResumableScoring(_describe_job(args, scorer), scorer, score, output.path, table, output.options) as scoring:
-        write_predictions(
-            copies.select(scored),
-            inputs,
-            output,
-            input_rows=copied,
-            in_place=in_place,
-            compute=(lambda: copies.select(scoring.run(rows, scored))) if scorer.row_cost.is_expensive else None,
-        )
+        scored = score(rows)
+        unseen = model.measure_unseen_categories(rows)
+        inputs = list(map_copied_columns(rows.columns))
+        if output.keep is None:  # the paths identify the images of a folder
+            images = {field.name for field in rows.schema if CONTENT_KEY in field.metadata}
+            output = replace(output, keep=[name for name in inputs if name not in images])
+        copied = copies.select(rows)
+        copies.warn_about_changes(copies.select(scored), output.keep or (), inputs)
+        copies.warn_about_empty_partition_values(copied)
+        with ResumableScoring(
+            _describe_job(args, scorer), scorer, score, output.path, table, output.options
+        ) as scoring:
+            write_predictions(
+                copies.select(scored),
+                inputs,
+                output,
+                input_rows=copied,
+                in_place=in_place,
+                compute=(lambda: copies.select(scoring.run(rows, scored))) if scorer.row_cost.is_expensive else None,
+                _pins=pins,
+            )
     return unseen
+
+
+def _drop_empty_output_columns(rows: DataFrame, scorer: Scorer) -> DataFrame:
+    """Drop output columns without any value. Iceberg adds them in a commit of its own, which outlasts a conflict."""
+    from sparkdl.data.spark.columns import quote_column
+
+    names = {*map(scorer.outputs.get_column_name, scorer.arrow_schema.names)}.intersection(rows.columns)
+    return rows.drop(*(name for name in names if rows.where(quote_column(name).isNotNull()).isEmpty()))
 
 
 def _create_scorer(
@@ -303,6 +320,7 @@ def _create_scorer(
         is_taken = confidence.lower() in map(str.lower, [*inputs, args.probability])
         if is_table or is_taken or not (args.prediction and args.probability):
             confidence = ""
+    spans = f"{args.prediction}_spans" if "spans" in map(str.lower, inputs) else "spans"  # a tagger's label, often
     labels = scorer.output_labels if args.class_probabilities else ()
     outputs = OutputColumns(
         args.prediction,
@@ -313,6 +331,7 @@ def _create_scorer(
         explainer=Explainer.create(scorer, args.baseline, args.target, PERMUTATIONS) if args.attributions else None,
         prediction_probability=confidence,
         class_probabilities=name_label_columns(args.probability or "probability", labels),
+        spans=spans,
     )
     return replace(scorer, outputs=outputs.avoid_flag_clash(inputs))
 

@@ -3,27 +3,75 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from operator import and_, or_
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType, TimestampType
 
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.output.pins import Pins
 from sparkdl.spark_settings import override_setting, read_setting
+from sparkdl.storage.pinning import build_conflict
 
 log = logging.getLogger(__name__)
 
 OVERWRITE_MODE = "spark.sql.sources.partitionOverwriteMode"
 WIDENINGS = (("tinyint", "smallint", "int", "bigint"), ("float", "double"))
+CHANGED_ROWS = "the rows to replace have changed"
+# The errors of Delta, of Iceberg and of Spark's catalog when another writer has come first.
+CONFLICT = re.compile(
+    r"DELTA_(CONCURRENT_|METADATA_CHANGED|PROTOCOL_CHANGED|PATH_EXISTS)"
+    r"|Found (new )?conflicting|Cannot determine history|CommitFailedException"
+    rf"|TABLE_OR_VIEW_ALREADY_EXISTS|\.AlreadyExistsException|(?:\]|Exception:) {CHANGED_ROWS}"
+)
+DIGEST = "cast(coalesce(sum(cast(xxhash64(_metadata.file_path) AS decimal(38, 0))), 0) AS string)"
 
 
-def write_delta_path(rows: DataFrame, url: str, partition_by: Sequence[str], options: Mapping[str, str]) -> None:
+def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool) -> Pins:
+    """Pin an existing table's version. `name` must be valid, since it becomes part of a statement."""
+    if table_format == "iceberg":
+        snapshot = spark.sql(f"SHOW TBLPROPERTIES {name} ('current-snapshot-id')").collect()[0]["value"]
+        return Pins(version=snapshot if snapshot.isdecimal() else "")
+    version = str(spark.sql(f"DESCRIBE HISTORY {name} LIMIT 1").collect()[0]["version"])
+    return Pins(version=version, digest=_digest_rows(spark.table(name)) if in_place else None)
+
+
+def require_pinned_rows(
+    rows: DataFrame, name: str, partitions: DataFrame, options: Mapping[str, str], pins: Pins
+) -> DataFrame:
+    """Raise ConflictError if the rows that a write to a Delta table replaces have changed since they were pinned.
+
+    Delta checks only from the start of its transaction. If the table is also the input, the returned `rows` therefore
+    repeat the check inside that transaction.
+    """
+    spark = rows.sparkSession
+    if pin_table(spark, name, "delta", False).version != pins.version:
+        condition = _match_partitions(_replace_empty_strings(partitions, partitions.columns))
+        condition = F.expr(options["replacewhere"]) if "replacewhere" in options else condition
+        versions = (spark.read.option("versionAsOf", pins.version).table(name), spark.table(name))
+        if condition is not None and len({_digest_rows(each.where(condition)) for each in versions}) > 1:
+            raise build_conflict(name, CHANGED_ROWS)
+    if pins.digest is None:
+        return rows
+    return rows.where(f"assert_true((SELECT {DIGEST} FROM {name}) = '{pins.digest}', '{CHANGED_ROWS}') IS NULL")
+
+
+def _digest_rows(table: DataFrame) -> str:
+    """Hash the file of each row, which reads no column. The result also changes with a deletion vector."""
+    return str(table.selectExpr(DIGEST).collect()[0][0])
+
+
+def write_delta_path(
+    rows: DataFrame, url: str, partition_by: Sequence[str], options: Mapping[str, str], mode: str
+) -> None:
     """Replace the partitions that occur in `rows`, or else the whole table. The connector checks the partitioning.
 
-    `options` has lower-case names. With `replacewhere`, that condition selects the rows to replace.
+    `options` has lower-case names. With `replacewhere`, that condition selects the rows to replace. `mode` is
+    "overwrite", or "error" for a new table.
     """
     defaults = {} if "overwriteschema" in options else {"mergeschema": "true"}
     if partition_by and "replacewhere" not in options:
@@ -34,7 +82,7 @@ def write_delta_path(rows: DataFrame, url: str, partition_by: Sequence[str], opt
             "replace all rows, pass the output option partitionOverwriteMode=static.",
             OVERWRITE_MODE,
         )
-    writer = rows.write.format("delta").options(**defaults | dict(options)).mode("overwrite")
+    writer = rows.write.format("delta").options(**defaults | dict(options)).mode(mode)
     (writer.partitionBy(*partition_by) if partition_by else writer).save(url)
 
 
@@ -43,9 +91,14 @@ def _overwrites_dynamically(rows: DataFrame) -> bool:
 
 
 def write_named_table(
-    rows: DataFrame, name: str, table_format: str, partitions: DataFrame, options: Mapping[str, str]
+    rows: DataFrame,
+    name: str,
+    table_format: str,
+    partitions: DataFrame,
+    options: Mapping[str, str],
+    version: str | None,
 ) -> None:
-    """Create a catalog table, or replace its rows that match a row of `partitions`.
+    """Create a catalog table if its pinned `version` is None, or else replace the rows that match `partitions`.
 
     `partitions` has the partition columns of `rows`. Without any column, all rows are replaced. Spark's dynamic
     overwrite would follow the table's own partitioning, which may be coarser or may have changed over time.
@@ -55,17 +108,21 @@ def write_named_table(
     if table_format == "delta":
         rows = _replace_empty_strings(rows, partition_by)
         partitions = _replace_empty_strings(partitions, partition_by)
-    if not spark.catalog.tableExists(name):
+    if version is None:
         creator = rows.writeTo(name).using(table_format).options(**options)
         (creator.partitionedBy(*map(quote_column, partition_by)) if partition_by else creator).create()
         return
-    condition = _match_partitions(partitions) if partition_by else F.lit(True)
+    condition = _match_partitions(partitions)
     if condition is None:
         return
     present = {column.lower() for column in rows.columns}
     missing = [field for field in spark.table(name).schema if field.name.lower() not in present]
     rows = rows.select("*", *(F.lit(None).cast(field.dataType).alias(field.name) for field in missing))
     defaults = {"mergeschema": "true"} if table_format == "delta" else {}
+    if table_format == "iceberg" and partition_by:  # it would append rows that have reached the input meanwhile
+        rows = rows.where(F.assert_true(condition, CHANGED_ROWS).isNull())
+    if table_format == "iceberg" and not (read_setting(spark, "spark.wap.branch") or ".branch_" in name):
+        defaults = {"isolation-level": "serializable"} | ({"validate-from-snapshot-id": version} if version else {})
     # Spark's default policy would round probabilities to fit an integer column.
     with override_setting(spark, "spark.sql.storeAssignmentPolicy", "STRICT") as is_strict:
         if not is_strict:
@@ -97,6 +154,8 @@ def _replace_empty_strings(rows: DataFrame, columns: Sequence[str]) -> DataFrame
 def _match_partitions(rows: DataFrame) -> Column | None:
     """Build the condition that selects each combination of values in `rows`. None if there are no rows."""
     fields = rows.schema.fields
+    if not fields:
+        return F.lit(True)
     for field in fields:
         if field.dataType.typeName() in ("binary", "array", "map", "struct"):
             raise ConfigError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,6 +13,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from functools import partial
+from hashlib import blake2b
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -28,12 +30,16 @@ from sparkdl.data.tables.options import to_text_options
 from sparkdl.data.tables.scans import reraise_as_data_error
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.delta_schema import Field, add_constraint_violation_column, merge_schema_fields
+from sparkdl.lake.output.pins import Pins
 from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.filesystems import is_remote
+from sparkdl.storage.pinning import build_conflict, require_unchanged
 
 Partition = dict[str, str | None]  # partition column -> value, as the transaction log stores it
 
 FOLDER_PREFIX = "scored-"
+COMMIT_ATTEMPTS = 15  # as in deltalake
+LOST_RACE = re.compile("Failed to commit transaction: 0|already exists")
 # Each is enforced here, needs no action when whole files are replaced, or is rejected if a column uses it.
 WRITER_FEATURES = READER_FEATURES | {
     "appendOnly",
@@ -82,7 +88,8 @@ class DeltaWriter:
         partition_by: Sequence[str],
         *,
         value: str | None = None,
-        transaction: tuple[str, int] | None = None,
+        transaction: tuple[str, str] | None = None,
+        pins: Pins | None = None,
     ) -> int:
         """Replace the partitions that occur in `rows`, or all rows of the table if `partition_by` is empty.
 
@@ -90,7 +97,8 @@ class DeltaWriter:
             rows: Rows to write, without Spark ML vectors.
             partition_by: The table's partition columns, in any order, or none.
             value: The value of the only partition column in all rows, if it is known. A time is in UTC.
-            transaction: Application id and version to record with the commit.
+            transaction: The application id, and the source of the rows. The commit records their `sign_files`.
+            pins: The version to replace, and the check of the input. Defaults to the latest version.
 
         Returns:
             The number of rows written.
@@ -98,8 +106,43 @@ class DeltaWriter:
         Raises:
             ConfigError: If the table is partitioned differently or uses an unsupported feature.
             DataError: If the rows do not match the table's column types or violate one of its constraints.
+            ConflictError: If another writer has changed the schema or the rows to replace since that version.
         """
-        table = self.open_table()
+        pins = pins or Pins(delta=self.open_table())
+        table = pins.delta
+        existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
+        rows, columns, schema = self.fit_rows(table, rows, partition_by)
+        if value is not None and isinstance(rows.schema[columns[0]].dataType, T.TimestampType):
+            value = _format_partition_value(datetime.fromisoformat(value).replace(tzinfo=timezone.utc))
+        partition: Partition | None = None if value is None else {columns[0]: value}
+        folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition values
+        may_be_committed = False
+        try:
+            properties = {} if table is None else table.metadata().configuration
+            files = self._write_files(
+                add_constraint_violation_column(rows, existing, properties), columns, partition, folder
+            )
+            pins.verify_input()
+            written = [json.loads(text) for text in sorted({file.partition for file in files})]
+            for attempt in range(COMMIT_ATTEMPTS if files or not partition_by else 0):
+                with reraise_as_data_error(f"Cannot list the files of {self.uri}"):
+                    latest, removal = self._plan_commit(table, written if partition_by else None)
+                may_be_committed = True  # even if the commit raises: its response may have been lost
+                with reraise_as_data_error(f"Cannot commit to {self.uri}"):
+                    if self._commit(latest, schema, columns, files, removal, transaction):
+                        break
+                may_be_committed = False
+                if attempt == COMMIT_ATTEMPTS - 1:
+                    raise build_conflict(self.uri, f"it committed first {COMMIT_ATTEMPTS} times")
+        except BaseException:
+            if not may_be_committed:
+                with suppress(Exception):
+                    self._open_filesystem().delete_dir(folder)
+            raise
+        return sum(file.rows for file in files)
+
+    def fit_rows(self, table: Any, rows: DataFrame, partition_by: Sequence[str]) -> tuple[DataFrame, list[str], Any]:
+        """Return `rows` with the table's spelling, the partition columns and the merged schema. `table` may be None."""
         existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
         spelling = {column["name"].lower(): column["name"] for column in existing}  # Delta ignores letter case
         rows = rows.toDF(*(spelling.get(name.lower(), name) for name in rows.columns))
@@ -108,31 +151,7 @@ class DeltaWriter:
         self._check_table(table, rows, partition_by, columns)
         fields = merge_schema_fields(self.uri, existing, json.loads(rows.schema.json())["fields"])
         with reraise_as_data_error(f"Delta cannot store the columns {rows.schema.simpleString()}"):
-            schema = import_deltalake().Schema.from_json(json.dumps({"type": "struct", "fields": fields}))
-        if value is not None and isinstance(rows.schema[columns[0]].dataType, T.TimestampType):
-            value = _format_partition_value(datetime.fromisoformat(value).replace(tzinfo=timezone.utc))
-        partition: Partition | None = None if value is None else {columns[0]: value}
-        folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition values
-        try:
-            properties = {} if table is None else table.metadata().configuration
-            files = self._write_files(
-                add_constraint_violation_column(rows, existing, properties), columns, partition, folder
-            )
-            is_change = bool(files) or not partition_by
-            removal = _Removal()
-            if is_change and table is not None:
-                written = [json.loads(text) for text in sorted({file.partition for file in files})]
-                with reraise_as_data_error(f"Cannot list the files of {self.uri}"):
-                    removal = self._plan_removal(table, written if partition_by else None)
-        except BaseException:
-            with suppress(Exception):
-                self._open_filesystem().delete_dir(folder)
-            raise
-        # The files stay even if the commit raises: it may have succeeded with its response lost.
-        if is_change:
-            with reraise_as_data_error(f"Cannot commit to {self.uri}"):
-                self._commit(table, schema, columns, files, removal, transaction)
-        return sum(file.rows for file in files)
+            return rows, columns, import_deltalake().Schema.from_json(json.dumps({"type": "struct", "fields": fields}))
 
     def _check_table(self, table: Any, rows: DataFrame, partition_by: Sequence[str], columns: Sequence[str]) -> None:
         if unsupported := find_unwritable_features(table, rows):
@@ -205,27 +224,33 @@ class DeltaWriter:
             raise DataError(f"A row violates the constraint {violations[0]} of {self.uri}. The table is unchanged.")
         return batch.remove_column(last)
 
-    def _plan_removal(self, table: Any, written: Sequence[Partition] | None) -> _Removal:
-        """Select the table's files in the `written` partitions, or all its files for None.
+    def _plan_commit(self, pinned: Any, written: Sequence[Partition] | None) -> tuple[Any, _Removal]:
+        """Return the latest version and the files to remove from it, which must be those of the pinned version.
 
-        deltalake removes files by one condition per column, which also detects concurrent writes to these partitions.
-        If that condition would select other partitions too, the files are listed one by one.
+        deltalake's own check overlooks rows that were appended to the partitions, so a commit that is not the next
+        after this version fails, and this check is repeated.
         """
-        actions = pa.table(table.get_add_actions(flatten=False)).to_pylist()
-        if written is None:
-            self._require_removable(actions)
-            return _Removal()
-        conditions = [[(name, "=", value or "") for name, value in values.items()] for values in written]
-        replaced = set()
-        for start in range(0, len(conditions), PARTITIONS_PER_SCAN):
-            replaced.update(table.file_uris(file_pruning_predicate=conditions[start : start + PARTITIONS_PER_SCAN]))
-        removed = [action for uri, action in zip(table.file_uris(), actions, strict=True) if uri in replaced]
+        latest = self.open_table()
+        if _describe_table(latest) != _describe_table(pinned):
+            raise build_conflict(self.uri, "the table was created, deleted or altered")
+        if latest is None:
+            return None, _Removal()
+        removed = select_files(latest, written)
+        if latest.version() != pinned.version():
+            require_unchanged(self.uri, identify_files(select_files(pinned, written)), identify_files(removed))
         self._require_removable(removed)
-        if len(conditions) == 1:
-            return _Removal(condition=conditions[0])
+        return latest, _Removal() if written is None else self._plan_removal(latest, written, removed)
+
+    def _plan_removal(self, table: Any, written: Sequence[Partition], removed: Sequence[Field]) -> _Removal:
+        """Express the `removed` files, which are those of the `written` partitions, for deltalake.
+
+        It removes files by one condition per column. If that would select other partitions too, they are listed.
+        """
+        if len(written) == 1:
+            return _Removal(condition=_match_partition(written[0]))
         if all(None not in values.values() for values in written):
             condition = [(name, "in", sorted({str(values[name]) for values in written})) for name in written[0]]
-            if set(table.file_uris(file_pruning_predicate=condition)) == replaced:
+            if len(table.file_uris(file_pruning_predicate=condition)) == len(removed):
                 return _Removal(condition=condition)
         if any((action.get("deletion_vector") or {}).get("storageType") for action in removed):
             raise ConfigError(
@@ -249,8 +274,9 @@ class DeltaWriter:
         columns: Sequence[str],
         files: Sequence[Row],
         removal: _Removal,
-        transaction: tuple[str, int] | None,
-    ) -> None:
+        transaction: tuple[str, str] | None,
+    ) -> bool:
+        """Commit the version after that of `table`. Return False if another writer has committed it first."""
         from deltalake import CommitProperties, Transaction
         from deltalake.transaction import AddAction, RemoveAction, create_table_with_add_actions
 
@@ -261,26 +287,34 @@ class DeltaWriter:
             )
             for file in files
         ]
-        properties = CommitProperties(app_transactions=transaction and [Transaction(*transaction)])
-        if table is None:
-            self._open_filesystem()  # creates a local folder
-            create_table_with_add_actions(
-                self.uri, schema, actions, "error", list(columns), storage_options=to_text_options(self.settings),
-                commit_properties=properties,
-            )  # fmt: skip
-        elif removal.files is None:
-            condition = removal.condition
-            table.create_write_transaction(
-                actions, "overwrite", schema, columns, condition, commit_properties=properties
-            )
-        else:
-            # An append ignores its schema, so new columns need a commit of their own, which changes no row.
-            if new_columns := schema.fields[len(table.schema().fields) :]:
-                table.alter.add_columns(new_columns)
-            for file in removal.files:
-                values = {name: _format_partition_value(value) for name, value in file["partition"].items()}
-                actions.append(RemoveAction(unquote(file["path"]), True, now, file["size_bytes"], values))
-            table.create_write_transaction(actions, "append", schema, columns, commit_properties=properties)
+        names = dict.fromkeys((file.name for file in files), "")
+        signed = transaction and [Transaction(transaction[0], sign_files(transaction[1], names))]
+        properties = CommitProperties(app_transactions=signed, max_commit_retries=0)
+        try:
+            if table is None:
+                self._open_filesystem()  # creates a local folder
+                create_table_with_add_actions(
+                    self.uri, schema, actions, "error", list(columns), storage_options=to_text_options(self.settings),
+                    commit_properties=properties,
+                )  # fmt: skip
+            elif removal.files is None:
+                condition = removal.condition
+                table.create_write_transaction(
+                    actions, "overwrite", schema, columns, condition, commit_properties=properties
+                )
+            else:
+                # An append ignores its schema, so new columns need a commit of their own, which changes no row.
+                if new_columns := schema.fields[len(table.schema().fields) :]:
+                    table.alter.add_columns(new_columns, commit_properties=CommitProperties(max_commit_retries=0))
+                for file in removal.files:
+                    values = {name: _format_partition_value(value) for name, value in file["partition"].items()}
+                    actions.append(RemoveAction(unquote(file["path"]), True, now, file["size_bytes"], values))
+                table.create_write_transaction(actions, "append", schema, columns, commit_properties=properties)
+        except import_deltalake().exceptions.DeltaError as error:
+            if LOST_RACE.search(str(error)):
+                return False
+            raise
+        return True
 
 
 @dataclass(frozen=True)
@@ -289,6 +323,50 @@ class _Removal:
 
     condition: list[Any] | None = None
     files: Sequence[Field] | None = None
+
+
+def select_files(table: Any, partitions: Sequence[Partition] | None) -> list[Field]:
+    """Return the `add` actions of a `DeltaTable`'s files in some partitions, or of all its files for None."""
+    actions = pa.table(table.get_add_actions(flatten=False))
+    if partitions is not None:
+        conditions = list(map(_match_partition, partitions))
+        selected = set()
+        for start in range(0, len(conditions), PARTITIONS_PER_SCAN):
+            selected.update(table.file_uris(file_pruning_predicate=conditions[start : start + PARTITIONS_PER_SCAN]))
+        actions = actions.filter(pa.array([uri in selected for uri in table.file_uris()], pa.bool_()))
+    return list(actions.to_pylist())
+
+
+def identify_files(actions: Sequence[Field]) -> dict[str, str]:
+    """Map the path of each `add` action to its deletion vector, or to ""."""
+    vectors = {action["path"]: action.get("deletion_vector") or {} for action in actions}
+    return {path: str(vector) if vector.get("storageType") else "" for path, vector in vectors.items()}
+
+
+def sign_files(source: str, files: Mapping[str, str]) -> int:
+    """Hash the source of some rows with their `identify_files`, as the version of a Delta application.
+
+    The source alone would not do, because an application's version outlasts a RESTORE and other writers' changes.
+    """
+    return int.from_bytes(blake2b(repr((source, sorted(files.items()))).encode(), digest_size=8).digest(), "big") >> 1
+
+
+def _match_partition(values: Partition) -> list[tuple[str, str, str]]:
+    return [(name, "=", value or "") for name, value in values.items()]
+
+
+def _describe_table(table: Any) -> object:
+    """Return all that decides how rows are written to a `DeltaTable`, which may be None."""
+    if table is None:
+        return None
+    metadata = table.metadata()
+    return (
+        metadata.id,
+        metadata.partition_columns,
+        metadata.configuration,
+        table.schema().to_json(),
+        str(table.protocol()),
+    )
 
 
 def is_removable(path: str) -> bool:

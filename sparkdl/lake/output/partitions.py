@@ -1,19 +1,25 @@
-"""Replacement of the written partitions in a folder of files, with or without Spark's dynamic partition overwrite."""
+"""Replacement of the written partitions in a folder of files."""
 
 from __future__ import annotations
 
 import posixpath
 import re
 import secrets
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 
-from pyspark.sql import DataFrameWriter
+from pyspark.sql import DataFrameWriter, SparkSession
 
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.credentials import redact_text
+from sparkdl.data.spark.location import locate, to_url
 from sparkdl.errors import ConfigError
+from sparkdl.lake.output.pins import Pins
 from sparkdl.spark.errors import SPARK_ERRORS
-from sparkdl.storage.files import Files, list_folder
-from sparkdl.storage.folders import replace_folder
+from sparkdl.storage.files import FileInfo, Files, list_folder, make_temporary_path
+from sparkdl.storage.folders import PATIENCE_S, move_into_place
+from sparkdl.storage.lock import Lock
+from sparkdl.storage.pinning import pin_replaced_files, require_unchanged
 
 # The S3A committers and managed platforms refuse the mode before they start a job.
 REFUSED_OVERWRITE = re.compile(
@@ -22,32 +28,61 @@ REFUSED_OVERWRITE = re.compile(
 )
 
 
-def overwrite_partitions(create_writer: Callable[[], DataFrameWriter], files: Files, url: str, depth: int) -> None:
+def overwrite_partitions(writer: DataFrameWriter, files: Files, url: str, depth: int, pins: Pins) -> None:
     """Replace the partitions that occur in the rows, and keep the others. The writer partitions by `depth` columns.
 
-    If Spark refuses a dynamic overwrite, the rows go to a hidden folder, whose partitions are then moved into place.
+    The rows go to a hidden folder, whose partitions are then moved into place. Spark's dynamic overwrite would delete
+    the files that have arrived meanwhile.
+
+    Raises:
+        ConflictError: If one of these partitions or the input is no longer as it was pinned.
     """
+    pinned = defaultdict[str, dict[str, FileInfo]](dict)
+    for name, file in pins.files.items():
+        *folders, inner = name.split("/", depth)
+        pinned[posixpath.join(url, *folders)][inner] = file._replace(name=inner)
+    draft = _name_draft(url)
     try:
-        create_writer().option("partitionOverwriteMode", "dynamic").mode("overwrite").save(url)
-        return
-    except SPARK_ERRORS as e:
-        if not REFUSED_OVERWRITE.search(str(e)):
-            raise
-    draft = posixpath.join(url, f".sparkdl-staging-{secrets.token_hex(4)}")
-    try:
-        create_writer().option("partitionOverwriteMode", "static").mode("error").save(draft)
+        writer.save(draft)
         if not files.exists(draft):
             raise ConfigError(
                 f"Spark refuses a dynamic partition overwrite, and this process cannot see {redact_text(draft)} to "
                 "move the partitions itself. Delete that folder, and write to a table or to storage that both reach."
             )
-        for partition in list(_iter_partitions(files, draft, depth)):
-            target = posixpath.join(url, partition)
-            files.mkdirs(posixpath.dirname(target))
-            with replace_folder(files, target) as staging:
-                files.rename(posixpath.join(draft, partition), staging)
+        pins.verify_input()
+        targets = {name: posixpath.join(url, name) for name in _iter_partitions(files, draft, depth)}
+        with Lock(files, posixpath.join(url, ".sparkdl.lock"), url, PATIENCE_S):
+            for target in list(targets.values())[1:]:  # so that a conflict is found before the first move
+                require_unchanged(target, pinned[target], pin_replaced_files(files, target))
+            for name, target in targets.items():
+                files.mkdirs(posixpath.dirname(target))
+                move_into_place(files, posixpath.join(draft, name), target, pinned[target])
     finally:
         files.delete(draft)
+
+
+def overwrite_dynamically(writer: DataFrameWriter, url: str) -> bool:
+    """Let Spark replace the partitions, in storage that this process may not see. Return False if Spark refuses."""
+    try:
+        writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").save(url)
+    except SPARK_ERRORS as e:
+        if not REFUSED_OVERWRITE.search(str(e)):
+            raise
+        return False
+    return True
+
+
+def try_writer(writer: DataFrameWriter, spark: SparkSession, path: str, partition_by: Sequence[str]) -> None:
+    """Run a writer without rows where the draft of `path` will be, so that it fails before any row is scored."""
+    location = locate(spark, path)
+    draft = _name_draft(location.path) if partition_by and location.entries else make_temporary_path(location.path)
+    with translate_spark_errors():
+        writer.save(to_url(spark, draft))
+    location.files.delete(draft)
+
+
+def _name_draft(folder: str) -> str:
+    return posixpath.join(folder, f".sparkdl-staging-{secrets.token_hex(4)}")
 
 
 def _iter_partitions(files: Files, folder: str, depth: int) -> Iterator[str]:

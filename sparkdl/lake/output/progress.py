@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import posixpath
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 import sparkdl
-from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.credentials import redact
+from sparkdl.data.text.encoders import encoders_to_tensors
+from sparkdl.nn.codec import encode
+from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.storage.files import Files, list_folder
-from sparkdl.storage.folders import find_complete_folder
-from sparkdl.train.checkpoint.warm_start import MODEL
+from sparkdl.storage.pinning import build_conflict
 
 log = logging.getLogger(__name__)
 
@@ -28,23 +34,17 @@ class ScoringJob:
 
     Attributes:
         source: The name of the input. Jobs with different sources may write to one output at the same time.
-        model_path: The folder of the model.
-        options: All other settings that affect a row's predictions.
+        options: The settings outside the model that affect a row's predictions.
     """
 
     source: str
-    model_path: str
     options: Sequence[object]
 
-    def open_progress(self, files: Files, output: str) -> Progress:
+    def open_progress(self, files: Files, output: str, scorer: Scorer) -> Progress:
         """Return the job's progress folder beside `output`. Delete progress made with another model or options."""
         parent, name = posixpath.split(output.rstrip("/"))
         root = posixpath.join(parent, f".{name}.scoring-{_hash_text(self.source)}")
-        path = resolve_read_path(self.model_path)
-        model_files = resolve_filesystem(path)
-        # The description has the checksums of the weights.
-        model = model_files.read_bytes(posixpath.join(find_complete_folder(model_files, path, [MODEL]), MODEL))
-        version = _hash_text(repr((sparkdl.__version__, model, *self.options)))
+        version = _hash_text(repr((sparkdl.__version__, _identify_model(scorer), *self.options)))
         if set(list_folder(files, root)) - {version}:
             log.warning("The model or the options differ from those of the stopped job, so all rows are scored again")
             files.delete(root)
@@ -58,6 +58,11 @@ class Progress:
     files: Files
     folder: str
 
+    def require_present(self, output: str) -> None:
+        """Raise ConflictError if an overlapping run of the job has finished, and has deleted the folder."""
+        if not self.files.exists(self.folder):
+            raise build_conflict(output, "another run of this job has deleted the progress folder")
+
     def delete(self) -> None:
         """Delete the progress folder and its parent. Call this once the output is complete."""
         self.files.delete(posixpath.dirname(self.folder))
@@ -66,6 +71,18 @@ class Progress:
 def warn_not_resumable(output: str, cause: object) -> None:
     """Warn that the job cannot resume after an interruption, because it has no progress folder."""
     log.warning("If this job stops, it cannot continue, because it has no folder beside %s: %s", redact(output), cause)
+
+
+def _identify_model(scorer: Scorer) -> str:
+    """Describe the model in memory. It may have no folder, or another job may have replaced its folder since."""
+    model = scorer.model
+    checksum = 0
+    tensors = {"": scorer.params, **(model.constants or {}), **encoders_to_tensors(scorer.data)}
+    for _, value in sorted(tensors.items()):
+        for array in (value.unpacked_weights, value.scale) if isinstance(value, Int8Matrix) else (value,):
+            checksum = zlib.crc32(np.ascontiguousarray(array).data, checksum)
+    parts = [encode(model.net), encode(model.loss), model.precision, scorer.data.to_json(), checksum]
+    return json.dumps(parts, sort_keys=True)
 
 
 def _hash_text(text: str) -> str:

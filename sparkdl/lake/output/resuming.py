@@ -31,7 +31,7 @@ from sparkdl.data.spark.parallelism import TASK_OPERATIONS, read_default_paralle
 from sparkdl.data.spark.scoring_tasks import TASK_S, weigh_rows
 from sparkdl.data.spark.tables import describe_table
 from sparkdl.data.tables.opening import open_storage_from_options
-from sparkdl.errors import SparkdlError
+from sparkdl.errors import ConflictError, SparkdlError
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
 from sparkdl.lake.output.tables import TableOutput
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation, summarize_error
@@ -84,6 +84,8 @@ class ResumableScoring:
                 self._snapshot.unpersist()
         if self._progress is not None and error is None:
             self._progress.delete()
+        elif self._progress is not None and isinstance(error, Exception) and not isinstance(error, ConflictError):
+            self._progress.require_present(self.output)
 
     def run(self, rows: DataFrame, scored: DataFrame) -> DataFrame:
         """Return the equivalent of `scored`, the lazy `score(rows)`. An expensive model scores the missing rows now."""
@@ -128,7 +130,7 @@ class ResumableScoring:
         spark = empty.sparkSession
         try:
             location = locate(spark, self._find_output_folder(spark))
-            progress = self.job.open_progress(location.files, location.path)
+            progress = self.job.open_progress(location.files, location.path, self.scorer)
             if not location.files.exists(progress.folder):
                 empty.write.parquet(to_url(spark, progress.folder))
             if not location.files.exists(progress.folder):

@@ -24,11 +24,13 @@ from sparkdl.data.spark.location import find_catalog_table, is_in_catalog_namesp
 from sparkdl.data.tables import options as table_options
 from sparkdl.data.tables.iceberg_metadata import is_hadoop_table
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.output.connector import write_delta_path, write_named_table
+from sparkdl.lake.output.connector import CONFLICT, pin_table, require_pinned_rows, write_delta_path, write_named_table
 from sparkdl.lake.output.delta import DeltaWriter, find_unwritable_features, is_removable
 from sparkdl.lake.output.partitions import REFUSED_OVERWRITE
+from sparkdl.lake.output.pins import Pins
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.storage.location import Location
+from sparkdl.storage.pinning import build_conflict
 
 TABLE_FORMATS = ("delta", "iceberg")
 DELTALAKE_OPTIONS = f"{table_options.LIBRARY_OPTIONS['delta']}|compression"
@@ -95,43 +97,75 @@ class TableOutput:
         assert isinstance(self.target, Location)
         return bool(create_delta_writer(self.target, self.options).open_table().file_uris())
 
-    def write(self, rows: DataFrame, partition_by: Sequence[str], input_rows: DataFrame | None = None) -> None:
+    def pin(self, *, in_place: bool = False, prefer_deltalake: bool = False) -> Pins:
+        """Pin the table's current version. `in_place` says that the rows to write are read from this table."""
+        if prefer_deltalake or not self.can_use_connector():
+            assert isinstance(self.target, Location)
+            table = create_delta_writer(self.target, self.options).open_table()
+            return Pins() if table is None else Pins(version=str(table.version()), delta=table)
+        if not self.schema.names:
+            return Pins()
+        with translate_spark_errors():
+            return pin_table(self.spark, self._get_name(), self.format, in_place)
+
+    def check(self, rows: DataFrame, partition_by: Sequence[str]) -> None:
+        """Raise the errors of `write` that the options and the columns of `rows` reveal, without running a job."""
+        if not self.can_use_connector():
+            assert isinstance(self.target, Location)
+            writer = create_delta_writer(self.target, self.options)
+            writer.fit_rows(writer.open_table(), vectors_to_arrays(rows), partition_by)
+            return
+        options = self._translate_connector_options(bool(partition_by))
+        if self.format == "iceberg" and not any(name.replace("-", "") == "mergeschema" for name in options):
+            self._require_existing_columns(vectors_to_arrays(rows))
+
+    def write(self, rows: DataFrame, partition_by: Sequence[str], input_rows: DataFrame | None, pins: Pins) -> None:
         """Replace the partitions that occur in `rows`, or all rows if `partition_by` is empty, in one transaction.
 
         `input_rows` are the same rows before scoring. They give the partition values without running the model twice.
 
         Raises:
             ConfigError: If no available writer supports the table or the options. The table is then unchanged.
+            ConflictError: If the rows to replace or the input are no longer as they were pinned.
         """
         rows = vectors_to_arrays(rows)
         if not self.can_use_connector():
             assert isinstance(self.target, Location)
-            create_delta_writer(self.target, self.options).write(rows, partition_by)
+            create_delta_writer(self.target, self.options).write(rows, partition_by, pins=pins)
             return
+        self.check(rows, partition_by)
         options = self._translate_connector_options(bool(partition_by))
-        if self.format == "iceberg" and not any(name.replace("-", "") == "mergeschema" for name in options):
-            self._require_existing_columns(rows)
+        source = input_rows if input_rows is not None and {*partition_by} <= {*input_rows.columns} else rows
+        partitions = source.select(*map(quote_column, partition_by))
+        pins.verify_input()
         with translate_spark_errors():
             try:
-                if not self._write_delta_path(rows, partition_by, options):
-                    source = input_rows if input_rows is not None and {*partition_by} <= {*input_rows.columns} else rows
-                    partitions = source.select(*map(quote_column, partition_by))
-                    write_named_table(rows, self._get_name(), self.format, partitions, options)
-            except AnalysisException as e:
+                if self.format == "delta" and pins.version is not None:
+                    rows = require_pinned_rows(rows, self._get_name(), partitions, options, pins)
+                if not self._write_delta_path(rows, partition_by, options, pins):
+                    write_named_table(rows, self._get_name(), self.format, partitions, options, pins.version)
+            except SPARK_ERRORS as e:
+                if CONFLICT.search(str(e)):
+                    raise build_conflict(str(self.target), "another commit came first") from e
+                if not isinstance(e, AnalysisException):
+                    raise
                 raise DataError(f"The rows do not fit {self.target}, which is unchanged: {summarize_error(e)}") from e
+        pins.verify_input()  # a connector reads and commits in one call
 
-    def _write_delta_path(self, rows: DataFrame, partition_by: Sequence[str], options: Mapping[str, str]) -> bool:
+    def _write_delta_path(
+        self, rows: DataFrame, partition_by: Sequence[str], options: Mapping[str, str], pins: Pins
+    ) -> bool:
         """Write a Delta table by its path. Return False for other tables, or if Spark refuses a dynamic overwrite."""
         if not (isinstance(self.target, Location) and self.format == "delta"):
             return False
         url = to_url(self.spark, self.target.path)
         try:
-            write_delta_path(rows, url, partition_by, options)
+            write_delta_path(rows, url, partition_by, options, "error" if pins.version is None else "overwrite")
         except SPARK_ERRORS as e:
             # If the user's options select the rows, a condition on `partition_by` would replace other ones.
             if not partition_by or "replacewhere" in options or not REFUSED_OVERWRITE.search(str(e)):
                 raise
-            if self.exists():
+            if pins.version is not None:
                 return False
             rows.write.format("delta").options(**options).partitionBy(*partition_by).save(url)
         return True

@@ -15,6 +15,7 @@ from sparkdl.cli._text_output import format_csv
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError
+from sparkdl.lake.output.pins import Pins
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.releases import GOLDEN, make_rows
 
@@ -66,7 +67,7 @@ def test_scoring_in_place_keeps_a_workbook(workbook):
     files = open_file_dataset(DataFiles(str(workbook.parent), options={"sheet": "new"}), info=model.data)
     output = PredictionOutputOptions(str(workbook.parent), "parquet", {}, (), (), True)
     with pytest.raises(ConfigError, match=r"book\.xlsx"):
-        write_local_predictions(model._scorer, files, output)
+        write_local_predictions(model._scorer, files, output, Pins())
     assert workbook.is_file()
 
 

@@ -1,0 +1,84 @@
+"""The state of a scoring job's input and output before it reads a row, against which it commits."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Any
+
+from sparkdl.data.io.options import NEVER_DATA, is_backup_file
+from sparkdl.storage.files import FileInfo, PathExistsError
+from sparkdl.storage.location import Location
+from sparkdl.storage.lock import LockHeldError
+from sparkdl.storage.pinning import blame_other_writers, build_conflict, is_visible, pin_files, require_unchanged
+
+
+@dataclass(frozen=True)
+class Pins:
+    """What a job has seen of its output, and may therefore replace. The default is an output that does not exist.
+
+    Attributes:
+        files: All files of a plain output.
+        version: The version of a Delta table or the snapshot of an Iceberg table, in which "" means no snapshot yet.
+        delta: The `DeltaTable` at that version, if deltalake writes it.
+        digest: A hash of the rows' files, if Delta's connector replaces the table that it reads.
+        verify_input: Raises ConflictError if the rows that were read may not be those of the input.
+    """
+
+    files: Mapping[str, FileInfo] = field(default_factory=dict)
+    version: str | None = None
+    delta: Any = None
+    digest: str | None = None
+    verify_input: Callable[[], None] = lambda: None
+
+
+def pin_input(location: Location, options: Mapping[str, Any]) -> Callable[[], None]:
+    """Pin the data files of a path or a glob pattern, and return a function that verifies them.
+
+    Files may be added. Each call pins those too, because the reader lists the files later than this function.
+    A table needs no pin, since its data files never change.
+    """
+    if location.is_table:
+        return lambda: None
+    root, patterns = location.path, []
+    if (glob := re.search(r"/[^/]*[*?\[{]", root)) and not location.files.exists(root):
+        root, patterns = root[: glob.start()] or "/", root[glob.start() + 1 :].split("/")
+    name_pattern = next((str(value) for key, value in options.items() if key.lower() == "pathglobfilter"), "*")
+
+    def is_selected(name: str) -> bool:
+        return is_visible(name) and all(map(_may_match, name.split("/"), patterns))
+
+    def is_data(name: str) -> bool:
+        is_skipped = re.fullmatch(NEVER_DATA, name) or (is_backup_file(name) and ".parquet" not in name)
+        return not name or (_may_match(name, name_pattern) and not is_skipped)
+
+    def list_files() -> dict[str, FileInfo]:
+        found = pin_files(location.files, root, select=is_selected)
+        return {name: file for name, file in found.items() if is_data(name.rpartition("/")[2])}
+
+    pinned = list_files()
+
+    def verify() -> None:
+        current = list_files()
+        require_unchanged(str(location), pinned, current, allow_added=True)
+        pinned.update(current)
+
+    return verify
+
+
+def _may_match(name: str, pattern: str) -> bool:
+    """Match a name with Hadoop's glob pattern, in which any text passes for the alternatives in braces."""
+    return fnmatchcase(name, re.sub(r"\{.*\}", "*", pattern).replace("[^", "[!"))
+
+
+@contextmanager
+def report_conflicts(output: str, check: Callable[[str], None]) -> Iterator[None]:
+    """Like `blame_other_writers`, and also report a failure to lock or to create the output as a conflict."""
+    with blame_other_writers(check):
+        try:
+            yield
+        except (LockHeldError, PathExistsError) as error:
+            raise build_conflict(output, "it is writing there too") from error
