@@ -3,8 +3,8 @@
     python docs/schedule/nightly.py conf/retrain-adaptive.toml --as-of 2013-01-08
 
 Scoring comes first, so that the version that scores a partition has not learned it. Monitoring comes last, so that it
-ignores the labels that retraining has just quarantined. A step that crashes or is killed is retried twice, and a
-failed step does not stop the later ones.
+ignores the labels that retraining has just quarantined. A step that crashes, is killed or conflicts with another
+writer is retried twice, and a failed step does not stop the later ones. A rerun completes the steps that are missing.
 
 The exit code is that of the monitor's alert if there is one, and otherwise that of the first step that failed.
 """
@@ -47,10 +47,14 @@ def build_command(step: str, args: argparse.Namespace) -> list[str] | None:
     if step == "monitor":
         is_first_night = is_from_tonight and len(registry.promotions()) == 1  # nothing has been scored yet
         return None if is_first_night else command
-    if production is None or is_from_tonight:  # a repeated night keeps the earlier version's predictions
-        return None
+    output = config.monitor.path or config.monitor.table
     source = [f"--registry={config.registry.path}", f"--name={config.registry.name}", *shared]
-    return [step, *source, config.monitor.path or config.monitor.table]
+    if is_from_tonight:  # a rerun scores with the version that was in production before the partition was learned
+        cutoffs = {each.name: each.about.get("as_of") for each in registry.versions()}
+        later = {name for name, cutoff in cutoffs.items() if cutoff and to_key(cutoff) >= to_key(args.as_of)}
+        earlier = next((each.version for each in reversed(registry.promotions()) if each.version not in later), None)
+        return [step, *source, f"--version={earlier}", output] if earlier in cutoffs else None
+    return None if production is None else [step, *source, output]
 
 
 def run_once(step: str, args: argparse.Namespace) -> int:
@@ -61,7 +65,7 @@ def run_once(step: str, args: argparse.Namespace) -> int:
         log.error("%s: %s", step, error)
         return 2 if isinstance(error, ConfigError) else 1
     if command is None:
-        log.info("%s: skipped, because no version from before %s is in production", step, args.as_of)
+        log.info("%s: skipped, because the registry has no production version from before %s", step, args.as_of)
         return SKIPPED
     code = subprocess.run([sys.executable, "-m", "sparkdl", *command], check=False).returncode
     log.info("%s: exit code %d", step, code)
@@ -69,7 +73,7 @@ def run_once(step: str, args: argparse.Namespace) -> int:
 
 
 def run_with_retries(step: str, args: argparse.Namespace) -> int:
-    """Run a step until it ends without a crash. Retraining resumes from its last checkpoint."""
+    """Run a step until it ends without a crash or a conflict. Retraining resumes from its last checkpoint."""
     for _ in range(RETRIES):
         if (code := run_once(step, args)) != 1:
             return code
