@@ -39,7 +39,7 @@ from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import select_labeled
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.sources.base import verify_reads
+from sparkdl.lake.sources.base import guard_reads, verify_reads
 from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.spark.jobs import is_connect_session
@@ -257,7 +257,7 @@ def open_labeled_partition(
     value = normalize_partition_value(as_of, config.type, "as_of")
     task = get_task(model.data, model.model.loss)
     spec, info = task.describe_input(model.data)
-    with closing(open_source(spark, config, spec=spec, info=info)) as source:
+    with closing(open_source(spark, config, spec=spec, info=info)) as source, guard_reads(source):
         manifest = source.list_partitions(value)
         if not config.label_delay:
             _require_partition(manifest, value, config)
