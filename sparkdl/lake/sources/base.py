@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import traceback
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timezone
+from functools import partial
 from hashlib import blake2b
 from typing import Protocol
 
@@ -14,10 +14,9 @@ from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.tables.scans import LakeFile, sum_file_row_counts
-from sparkdl.errors import Cancelled, ConflictError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
-from sparkdl.storage.pinning import build_conflict
+from sparkdl.storage.pinning import blame_other_writers, build_conflict
 
 log = logging.getLogger(__name__)
 
@@ -87,18 +86,8 @@ def verify_reads(source: object, failure: str = "") -> None:
 @contextmanager
 def guard_reads(source: object) -> Iterator[None]:
     """Verify the reads of a source after the block. A conflict replaces the block's error, which it may have caused."""
-    try:
+    with blame_other_writers(partial(verify_reads, source)):
         yield
-    except (ConflictError, Cancelled):
-        raise
-    except Exception:
-        try:
-            verify_reads(source, traceback.format_exc())
-        except ConflictError:
-            raise
-        except Exception as e:  # keep the original error
-            log.debug("Could not check for other writers: %s", type(e).__name__)
-        raise
     verify_reads(source)
 
 

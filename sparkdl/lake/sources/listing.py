@@ -26,6 +26,7 @@ from sparkdl.storage.pinning import build_conflict, pin_files, require_unchanged
 log = logging.getLogger(__name__)
 
 LISTING_ERRORS: tuple[type[Exception], ...] = (OSError, *SPARK_ERRORS)
+MISSING_FILE = re.compile(r"FILE_NOT_EXIST|java\.io\.FileNotFoundException|iceberg\.exceptions\.NotFoundException")
 BINARY_FORMATS = ("parquet", "orc", "avro")
 STREAM_LOG = "_spark_metadata"
 LOG_FOLDERS = (STREAM_LOG, *(folder for folder, _ in TABLE_LOGS.values()))
@@ -61,6 +62,8 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
             raise build_conflict(path, f"{e.filename or 'a folder'} was deleted") from e
         raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
     except LISTING_ERRORS as e:
+        if MISSING_FILE.search(str(e)):
+            raise build_conflict(path, "a file was deleted") from e
         raise DataError(f"Cannot list {path}: {summarize_error(e)}") from e
     if nested := find_nested_table(path, (file.name for file in files)):
         raise _build_table_error(path, nested)

@@ -23,6 +23,7 @@ from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources import expressions
 from sparkdl.lake.sources.base import LakeSource, guard_reads
+from sparkdl.lake.sources.listing import MISSING_FILE
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
 from sparkdl.spark_settings import read_setting
@@ -39,7 +40,6 @@ SQL_TOKEN = re.compile(
     re.S,
 )
 UNDEFINED = "<undefined>"  # unlike "", which a variable may be
-MISSING_FILE = re.compile(r"FILE_NOT_EXIST|java\.io\.FileNotFoundException|iceberg\.exceptions\.NotFoundException")
 _VALUE = "__sparkdl_partition"
 
 
@@ -91,17 +91,19 @@ class QuerySource:
     def verify_reads(self, failure: str = "") -> None:
         """Hash the partitions again that were read since the last call, because Spark's catalog pins no version."""
         lake = self._lake
-        name = lake.table or lake.path or "the input of lake.sql"
-        if failure and self._base is not None:
-            self._base.verify_reads(failure)
-        elif MISSING_FILE.search(failure):
+        if self._base is not None:  # the listing has cached the result, and verified its input
+            if failure:
+                self._base.verify_reads(failure)
+            return
+        name = lake.table or "the input of lake.sql"
+        if MISSING_FILE.search(failure):
             raise build_conflict(name, "a data file was deleted, as by a compaction")
         if not self._unverified or self._cache is None:
             return
         limits, df = self._cache
         listed = self._unverified
         self._unverified = {}
-        if failure and lake.table is not None and self._base is None:  # Spark remembers the sizes of the files
+        if failure and lake.table is not None:  # Spark remembers the sizes of the files
             self._spark.catalog.refreshTable(lake.table)
             df = self._select_rows_in_range(limits)
         df = df.withColumn(_VALUE, self._cast_partition_column(df))

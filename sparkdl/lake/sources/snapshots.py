@@ -89,12 +89,13 @@ class SnapshotSource:
 
     def verify_reads(self, failure: str = "") -> None:
         # Later commits leave a version readable. A failed scan is a conflict if they have removed its files, which a
-        # vacuum may then delete. A table that is dropped and created again reuses its version numbers.
+        # vacuum may then delete. A Delta table that is dropped and created again reuses its version numbers.
+        has_failed_scan = "Cannot read" in failure
         for version, pinned in self._pinned.items():
-            if not pinned:
+            if not pinned or not (has_failed_scan or self._lake.format == "delta"):
                 continue
             try:
-                snapshot = self._open(None if "Cannot read" in failure else version)
+                snapshot = self._open(None if has_failed_scan else version)
             except Exception:  # the version has expired, so the scans that succeeded came earlier
                 continue
             require_unchanged(self._name, pinned, {file.name: file for _, file in snapshot.files}, allow_added=True)
