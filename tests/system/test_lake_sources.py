@@ -106,7 +106,8 @@ def test_local_and_hadoop_listings_agree(spark: SparkSession, tmp_path: Path) ->
     kept = put(tmp_path / "day=2013-01-01 05%3A00/a b.parquet", x=[1])
     put(tmp_path / "day=2013-01-01 05%3A00/failed.parquet", x=[1])
     assert len(list_files(spark, str(tmp_path))) == 2
-    assert sorted(HadoopFiles(spark).walk(f"file:{tmp_path}")) == [f[:3] for f in list_files(spark, f"file:{tmp_path}")]
+    listed = [file[:3] for file in list_files(spark, f"file:{tmp_path}")]
+    assert sorted(file[:3] for file in HadoopFiles(spark).walk(f"file:{tmp_path}")) == listed
     link = tmp_path / "day=2013-01-02"
     link.symlink_to(tmp_path / "gone")
     with pytest.raises(DataError, match="day=2013-01-02 is a broken link"):

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 
+from sparkdl.errors import ConflictError
 from sparkdl.lake import Registry
+from tests.support.commands import require_success
+from tests.support.live_lakes import Folder, Job
 from tests.support.schedules import FIRST_NIGHT, SCHEDULES, SECOND_NIGHT, build_environment, prepare_flights
 from tests.support.spark_processes import ROOT
 
@@ -52,7 +58,8 @@ def test_cron_line_runs_the_first_night_and_mails_only_failures(tmp_path: Path) 
     [
         ([], {"retrain": [3], "monitor": [2]}, "retrain monitor", 3),
         ([SECOND_NIGHT], {}, "retrain", 0),
-        ([FIRST_NIGHT, SECOND_NIGHT], {}, "retrain monitor", 0),
+        ([FIRST_NIGHT, SECOND_NIGHT], {}, "predict retrain monitor", 0),
+        ([FIRST_NIGHT], {"retrain": [ConflictError.exit_code, 0]}, "predict retrain retrain monitor", 0),
         ([FIRST_NIGHT], {"retrain": [3]}, "predict retrain monitor", 3),
         ([FIRST_NIGHT], {"retrain": [3], "monitor": [4]}, "predict retrain monitor", 4),
         ([FIRST_NIGHT], {"predict": [3], "monitor": [6]}, "predict retrain monitor", 6),
@@ -92,3 +99,15 @@ def test_every_step_may_import_the_allowed_modules(tmp_path: Path) -> None:
     command = [sys.executable, SCHEDULES / "nightly.py", ROOT / CONF, *options]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout.splitlines() == ["predict True", "retrain True", "monitor True"]
+
+
+@pytest.mark.usefixtures("spark")
+def test_a_rerun_scores_with_the_version_that_has_not_learned_the_partition(tmp_path: Path) -> None:
+    job = Job(tmp_path, Folder(tmp_path))
+    require_success("retrain", job.config, "--as-of", 3)
+    build_command = runpy.run_path(str(SCHEDULES / "nightly.py"))["build_command"]
+    args = argparse.Namespace(conf=str(job.config), as_of="3", set=[], allow_code=[])
+    require_success(*build_command("predict", args))
+    assert pq.read_table(tmp_path / "scored/day=3")["model_version"].to_pylist() == ["000001"] * 60
+    job.registry.erase_versions(["000001"], "a request")
+    assert build_command("predict", args) is None
