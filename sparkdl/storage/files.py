@@ -251,6 +251,8 @@ class LocalFiles:
         try:
             os.rename(source, target)
         except OSError as e:
+            if e.errno == errno.ENOTEMPTY:
+                raise PathExistsError(f"Cannot rename {source}: {target} exists.") from e
             if e.errno not in CANNOT_RENAME:
                 raise
             _copy_to_new_path(source, target)

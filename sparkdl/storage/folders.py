@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.storage.files import INCOMPLETE, FileInfo, Files, PathExistsError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectStoreFiles
@@ -150,8 +150,11 @@ def move_into_place(files: Files, staging: str, path: str, pinned: Mapping[str, 
             moved = {name: file.size for name, file in pin_replaced_files(files, backup).items()}
             require_unchanged(path, {name: file.size for name, file in pinned.items()}, moved)
         files.rename(staging, path)
-    except BaseException:
+    except (ConflictError, FileExistsError):
         _restore(files, backup, path)
+        raise
+    except BaseException:
+        files.rename(backup, path)
         raise
     files.delete(backup)
 

@@ -32,7 +32,7 @@ LOCAL_MOMENTS = {
     "scoring": (SCORING, 1),
     "written": ("after sparkdl.cli._local_predictions:_write_part_file", 1),
     "checked": (RENAME, 1),
-    "between-renames": (RENAME, 2),
+    "between-renames": ("before os:rename", 2),
 }
 
 

@@ -28,7 +28,7 @@ CONFLICT = re.compile(
     r"|Found (new )?conflicting|Cannot determine history|CommitFailedException"
     rf"|TABLE_OR_VIEW_ALREADY_EXISTS|\.AlreadyExistsException|(?:\]|Exception:) {CHANGED_ROWS}"
 )
-DIGEST = "cast(coalesce(sum(cast(xxhash64(_metadata.file_path) AS decimal(38, 0))), 0) AS string)"
+DIGEST = "cast(coalesce(sum(cast(xxhash64(pinned._metadata.file_path) AS decimal(38, 0))), 0) AS string)"
 
 
 def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool) -> Pins:
@@ -57,12 +57,13 @@ def require_pinned_rows(
             raise build_conflict(name, CHANGED_ROWS)
     if pins.digest is None:
         return rows
-    return rows.where(f"assert_true((SELECT {DIGEST} FROM {name}) = '{pins.digest}', '{CHANGED_ROWS}') IS NULL")
+    current = f"(SELECT {DIGEST} FROM {name} AS pinned)"
+    return rows.where(f"assert_true({current} = '{pins.digest}', '{CHANGED_ROWS}') IS NULL")
 
 
 def _digest_rows(table: DataFrame) -> str:
     """Hash the file of each row, which reads no column. The result also changes with a deletion vector."""
-    return str(table.selectExpr(DIGEST).collect()[0][0])
+    return str(table.alias("pinned").selectExpr(DIGEST).collect()[0][0])
 
 
 def write_delta_path(

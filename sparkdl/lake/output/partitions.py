@@ -12,11 +12,13 @@ from pyspark.sql import DataFrameWriter, SparkSession
 
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.credentials import redact_text
-from sparkdl.data.spark.location import locate, to_url
+from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
+from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.pins import Pins
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.storage.files import FileInfo, Files, list_folder, make_temporary_path
+from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.storage.folders import PATIENCE_S, move_into_place
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.pinning import pin_replaced_files, require_unchanged
@@ -74,11 +76,17 @@ def overwrite_dynamically(writer: DataFrameWriter, url: str) -> bool:
 
 def try_writer(writer: DataFrameWriter, spark: SparkSession, path: str, partition_by: Sequence[str]) -> None:
     """Run a writer without rows where the draft of `path` will be, so that it fails before any row is scored."""
-    location = locate(spark, path)
-    draft = _name_draft(location.path) if partition_by and location.entries else make_temporary_path(location.path)
+    files = locate(spark, path).files
+    url = anchor_local_path(to_spark_url(path, spark), spark)
+    draft = _name_draft(url) if partition_by and files.exists(url) else make_temporary_path(url)
     with translate_spark_errors():
-        writer.save(to_url(spark, draft))
-    location.files.delete(draft)
+        try:
+            writer.save(draft)
+        except SPARK_ERRORS as e:
+            if url.partition("://")[0] in OBJECT_SCHEMES and "AccessDenied" in str(e):
+                return  # a policy may allow only the output's own prefix
+            raise
+    files.delete(draft)
 
 
 def _name_draft(folder: str) -> str:

@@ -22,7 +22,7 @@ class Pins:
 
     Attributes:
         files: All files of a plain output.
-        version: The version of a Delta table or the snapshot of an Iceberg table, in which "" means no snapshot yet.
+        version: The version of a Delta table or the snapshot of an Iceberg table, or "" if it has none to read.
         delta: The `DeltaTable` at that version, if deltalake writes it.
         digest: A hash of the rows' files, if Delta's connector replaces the table that it reads.
         verify_input: Raises ConflictError if the rows that were read may not be those of the input.

@@ -104,7 +104,8 @@ class TableOutput:
             table = create_delta_writer(self.target, self.options).open_table()
             return Pins() if table is None else Pins(version=str(table.version()), delta=table)
         if not self.schema.names:
-            return Pins()
+            may_exist = self.exists() or any(re.match(r"d?fs\.", name) for name in self.options)
+            return Pins(version="" if may_exist else None)  # only the writer receives such credentials
         with translate_spark_errors():
             return pin_table(self.spark, self._get_name(), self.format, in_place)
 
@@ -140,7 +141,7 @@ class TableOutput:
         pins.verify_input()
         with translate_spark_errors():
             try:
-                if self.format == "delta" and pins.version is not None:
+                if self.format == "delta" and pins.version:
                     rows = require_pinned_rows(rows, self._get_name(), partitions, options, pins)
                 if not self._write_delta_path(rows, partition_by, options, pins):
                     write_named_table(rows, self._get_name(), self.format, partitions, options, pins.version)

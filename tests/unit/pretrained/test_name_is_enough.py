@@ -194,6 +194,13 @@ def test_the_label_of_an_evaluation_may_have_any_name(classifier, named):
     assert named.evaluate(ROWS.rename(columns={"topic": "truth"}), label="truth") == named.evaluate(ROWS)
 
 
+def test_predict_renames_the_entities_beside_a_column_of_spans(folders, tmp_path):
+    pd.DataFrame({"text": ["my card fee"], "spans": ["theirs"]}).to_parquet(tmp_path / "in.parquet")
+    assert main(["predict", folders["tagger"], str(tmp_path / "in.parquet"), str(tmp_path / "out.parquet")]) == 0
+    (row,) = pd.read_parquet(tmp_path / "out.parquet").itertuples()
+    assert (row.spans, [span["text"] for span in row.prediction_spans]) == ("theirs", ["card fee"])
+
+
 def test_the_commands_open_a_folder_of_transformers(folders, named, tmp_path):
     data = write_csv(tmp_path)
     assert main(["predict", folders["classifier"], data, str(tmp_path / "out.csv")]) == 0
