@@ -16,9 +16,10 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data import DataSpec, Text
+from sparkdl.data.row_cost import RowCost
 from tests.support.lost_shuffles import RETRY_CHECK, ShuffleLoss
-from tests.support.pretrained import GOLDEN
 
 pytestmark = pytest.mark.versions
 
@@ -85,8 +86,15 @@ def rows(spark, tmp_path_factory):
 @pytest.fixture(scope="module")
 def model():
     table = pa.table({"text": [f"my card {row}" for row in range(40)], "y": np.arange(40.0)})
-    spec = DataSpec(["text"], "y", target="values", columns={"text": Text(GOLDEN / "bert")})
+    spec = DataSpec(["text"], "y", target="values", columns={"text": Text(hash=256, dim=4)})
     return sparkdl.fit(table, "mlp", spec, epochs=1, workers=1)
+
+
+@pytest.fixture(autouse=True)
+def _expensive(monkeypatch, seed):
+    """Give the model the cost of a transformer, whose rows are split by length, or in turn that of a large network."""
+    cost = RowCost(1e8, text_chars={"text": 1000}) if seed % 5 < 3 else RowCost(1e10)
+    monkeypatch.setattr(Scorer, "row_cost", cost)
 
 
 def collect(df):

@@ -5,6 +5,7 @@ import heapq
 import logging
 import os
 import re
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -21,12 +22,14 @@ from sparkdl.data.spark import scoring_tasks
 from sparkdl.data.spark._input_plan import explain
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from sparkdl.spark_settings import override_setting
 from tests.support.pretrained import GOLDEN
 from tests.support.scoring_ledger import read_ledger, record_batches
 
 ROWS = 2000
 SLOTS = 16
 TEXTS = RowCost(1e8, is_pretrained=True, text_chars={"prompt": 10_000})
+WIDE = [f"id + {i}" for i in range(30)]
 QUERIES = {
     "scan": lambda df: df,
     "distinct": lambda df: df.distinct(),
@@ -53,11 +56,11 @@ UNSPLIT = {
     "sampled bag": (lambda df: df.distinct().sample(0.5), CHECKPOINT),
     "broadcast": (lambda df: df.join(F.broadcast(df.select("id")), "id"), CHECKPOINT),
     "union with a bag": (lambda df: df.union(df.distinct()), CHECKPOINT),
-    "after a line break": (lambda df: df.withColumn("prompt", F.expr("concat(prompt, '\n', uuid())")), CHECKPOINT),
-    "column 33": (
-        lambda df: df.select("*", *(F.lit(i).alias(f"c{i}") for i in range(30)), F.expr("uuid()")),
-        CHECKPOINT,
-    ),
+    "after a line break": (lambda df: df.where("concat(prompt, '\n', uuid()) > 'r'"), CHECKPOINT),
+    "column 33": (lambda df: df.distinct().select("*", *map(F.expr, WIDE), F.expr("uuid()")), CHECKPOINT),
+    "argument 31": (lambda df: df.distinct().select("*", F.array(*map(F.expr, WIDE), F.rand())), CHECKPOINT),
+    "heading": (lambda df: df.repartition("id").select("*", F.lit("== Physical Plan ==")), "repartition(64"),
+    "many on the small side": (lambda df: df.join(F.broadcast(df.select("id").repartition(16)), "id"), CHECKPOINT),
 }
 
 
@@ -152,6 +155,26 @@ def test_a_cached_query_is_split_only_if_it_is_a_scan(prompts):
         df = prompts.where(query).cache()
         assert (split_for_scoring(df, ["prompt"], TEXTS) is not df) == is_split
         df.unpersist()
+
+
+@pytest.mark.versions
+def test_a_scan_with_unknown_expressions_is_split_by_position_alone(prompts, many_slots):
+    df = prompts.withColumn("prompt", F.expr("concat('Answer(s): ', prompt, uuid())"))
+    assert "Window" not in explain(split_for_scoring(df, ["prompt"], replace(TEXTS, is_sampled=True)))
+    rows = collect_tasks(df)
+    assert (rows.id.tolist(), rows.task.nunique()) == (list(range(ROWS)), 64)
+
+
+def test_a_plan_that_spark_cuts_off_is_not_split(spark, prompts, many_slots):
+    df = prompts.repartition(2, "id").withColumn("long", F.concat(F.lit("Classify this. " * 80), "prompt"))
+    with override_setting(spark, "spark.sql.maxPlanStringLength", "1024"):
+        assert split_for_scoring(df, ["prompt"], TEXTS) is df
+
+
+def test_partitions_that_an_aggregation_reuses_get_no_warning(prompts, many_slots, caplog):
+    df = prompts.repartition(SLOTS, "id").groupBy("id").agg(F.first("prompt").alias("prompt"))
+    assert split_for_scoring(df, ["prompt"], TEXTS) is df
+    assert not caplog.text
 
 
 def test_a_bucketed_table_keeps_its_partitions(spark, prompts):

@@ -41,6 +41,8 @@ INDENT = 3  # of an operator below its parent. That of a subquery is twice as la
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 # The text of an operator has several lines if a string in it does.
 NODE = re.compile(r"(\A|^[ :]*[+:]- )(?:\*\(\d+\) )?(.+?)(?=\n[ :]*[+:]- |\s*\Z)", re.M | re.S)
+CUT_OFF = re.compile(r"\.\.\. \d+ more characters|Truncated plan of")  # by spark.sql.maxPlanStringLength
+PHYSICAL = "== Physical Plan =="
 STATISTICS = re.compile(r"Statistics\(sizeInBytes=([\d.E+]+) (\w+)(?:, rowCount=([\d.E+]+))?")
 # Operators that run the user's code on whole partitions or groups, so that neither its cost nor its output is known.
 TABLE_FUNCTION = re.compile(r"(MapInArrow|MapInPandas) (?!sparkdl_)|FlatMap\w*Groups|MapPartitions|MapGroups|UDTF")
@@ -48,6 +50,7 @@ ROW_MULTIPLIER = re.compile(r"Join\b|\bCartesianProduct\b|\bGenerate\b|\bExpand\
 OPAQUE = re.compile(r"UDF|EvalPython|LogicalRDD|ExistingRDD")
 SHUFFLE = re.compile(r"AdaptiveSparkPlan|Exchange|Subquery")
 KEEPS_PARTITIONS = re.compile(r"Project |Filter |MapInArrow sparkdl_|Sort .*, false, Stat|\w+EvalPython")
+EXCHANGE = re.compile(r"Exchange (?!\w+\(uri#)|Coalesce |CollectLimit |TakeOrderedAndProject")
 FIXED_PARTITIONS = re.compile(r"(?:Repartition |RepartitionByExpression \[.*\], |Range .*splits=Some\()(\d+)")
 COMPRESSED_TEXT = re.compile(r"\.(gz|deflate|zst|lz4|snappy)$")
 
@@ -80,12 +83,29 @@ class InputPlan:
     @cached_property
     def text(self) -> str:
         """The optimized logical plan with size estimates, or "" if Spark cannot explain the query."""
-        return self._explained.partition("== Physical Plan ==")[0]
+        return self._explained.partition(PHYSICAL)[0]
 
     @property
     def physical_text(self) -> str:
         """The physical plan, or "" if Spark cannot explain the query."""
-        return self._explained.partition("== Physical Plan ==")[2]
+        return self._explained.partition(PHYSICAL)[2]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether Spark has explained the whole query, and no string in it looks like the heading of a plan."""
+        return self._explained.count(PHYSICAL) == 1 and not CUT_OFF.search(self._explained)
+
+    @cached_property
+    def last_exchange(self) -> str:
+        """The physical operator that last moves or limits the rows, or "". Broadcasts and subqueries do not count."""
+        skipped_depth = math.inf
+        for prefix, operator in NODE.findall(self.physical_text.strip()):
+            if len(prefix) > skipped_depth:
+                continue
+            skipped_depth = len(prefix) if re.match(r"Broadcast(Exchange|Query)|\w*Subquery", operator) else math.inf
+            if EXCHANGE.match(operator):
+                return str(operator)
+        return ""
 
     @cached_property
     def nodes(self) -> list[tuple[int, str]]:

@@ -1,9 +1,10 @@
 """Recognize the queries whose rows may be shuffled without changing their result.
 
 After a lost executor, Spark repeats some tasks of a shuffle and keeps the output of the others. Rows are then lost and
-repeated, unless every attempt sends each row to the same partition. That holds for two kinds of query:
+repeated, unless every attempt sends each row to the same partition. That holds for these kinds of query:
 
 - A *scan* gives the same rows in the same order in every attempt, so a row's position can choose its partition.
+- A *projected scan* is a scan with further columns of any expression, whose values must not choose a partition.
 - A *bag* gives the same rows in an undefined order, so a row's content can choose its partition.
 
 Only the operators and functions listed here count. Any other query may be nondeterministic, or may have an order or a
@@ -12,11 +13,12 @@ partitioning that its author relies on.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterator
 from typing import Literal
 
-from sparkdl.data.spark._input_plan import InputPlan, explain
+from sparkdl.data.spark._input_plan import CUT_OFF, InputPlan, explain
 
 FILE_FORMATS = "parquet|orc|avro|csv|json|text|xml|binaryFile|image|libsvm"
 # The physical operators are those of a cached query.
@@ -34,31 +36,34 @@ TRUNCATION = re.compile(r"\.\.\. \d+ more field")
 # depends on the order of the rows.
 DETERMINISTIC = re.compile(
     r"statistics|some|(try_|ansi_)?cast|decimal|coalesce|is(not)?null|isnan|nanvl|atleastnnonnulls|knownnotnull|"
-    r"knownfloatingpointnormalized|normalizenanandzero|abs|b?round|floor|ceil|sqrt|exp|ln|log\d*|power|pmod|greatest|"
+    r"knownfloatingpointnormalized|normalizenanandzero|abs|b?round|floor|ceil|sqrt|exp|ln|log\d*|pow(er)?|p?mod|greatest|"
     r"least|hash|xxhash64|md5|sha[12]|crc32|concat(_ws)?|format_string|substring(_index)?|lower|upper|initcap|"
     r"[lr]?trim|[lr]pad|length|instr|locate|repeat|reverse|replace|translate|split|contains|startswith|endswith|rlike|"
     r"regexp_(replace|extract)|get_json_object|array(_contains|_join)?|map|(named_)?struct|element_at|size|slice|"
     r"(pos)?explode|year|month|day(ofmonth|ofweek|ofyear)?|hour|minute|second|date_?(add|sub|diff|format|trunc)|"
-    r"gettimestamp|(to_)?unix_timestamp|from_unixtime|input_file_name|count|min|max"
+    r"gettimestamp|(to_)?unix_timestamp|from_unixtime|input_file_name|count|min|max|"
+    r"substr|len|char(acter)?_length|[lu]case|ceiling"
 )
 # Functions of a row's position in its partition, and of a seed that the plan has fixed.
 POSITIONAL = re.compile(r"monotonically_increasing_id|spark_partition_id|randn?")
 
 
-def classify_query(plan: InputPlan) -> Literal["scan", "bag"] | None:
-    """Return whether a query is known to be a scan or a bag, and None for any other query."""
-    if not plan.nodes or "Bucketed: " in plan.physical_text:
+def classify_query(plan: InputPlan) -> Literal["scan", "projected scan", "bag"] | None:
+    """Return the kind of a query, or None if it is not known to be of any."""
+    if not plan.is_complete or "Bucketed: " in plan.physical_text:
         return None
     operators = list(_iter_operators_above_sources(plan))
-    unknown = {name for name in _list_functions(plan, operators) if not DETERMINISTIC.fullmatch(name)}
     if all(ROW_WISE.match(each) or each.startswith("Sample ") for each in operators):
-        return "scan" if all(map(POSITIONAL.fullmatch, unknown)) else None
+        if _calls_only(plan, operators, DETERMINISTIC, POSITIONAL):
+            return "scan"
+        below = list(itertools.dropwhile(lambda each: each.startswith("Project "), operators))
+        return "projected scan" if _calls_only(plan, below, DETERMINISTIC, POSITIONAL) else None
     # Strings that a collation makes equal are represented by whichever comes first.
-    if unknown or " collate " in plan.df.schema.simpleString():
+    if " collate " in plan.df.schema.simpleString():
         return None
     last = next((each for each in plan.spine if not each.startswith(("Project ", "Filter ", "Generate "))), "")
-    is_known = all(ROW_WISE.match(each) or SHUFFLING.match(each) for each in operators)
-    return "bag" if is_known and SHUFFLING.match(last) else None
+    is_known = SHUFFLING.match(last) and all(ROW_WISE.match(each) or SHUFFLING.match(each) for each in operators)
+    return "bag" if is_known and _calls_only(plan, operators, DETERMINISTIC) else None
 
 
 def _iter_operators_above_sources(plan: InputPlan) -> Iterator[str]:
@@ -74,10 +79,15 @@ def _iter_operators_above_sources(plan: InputPlan) -> Iterator[str]:
             yield operator
 
 
-def _list_functions(plan: InputPlan, operators: list[str]) -> set[str]:
-    """Return the names of the functions that the operators call, in lower case."""
+def _calls_only(plan: InputPlan, operators: list[str], *known: re.Pattern[str]) -> bool:
+    """Return whether all functions that the operators call are visible in the plan, and `known`."""
     text = "\n".join(operators)
-    if TRUNCATION.search(text):  # only the formatted plan shows more than 25 columns
-        details = explain(plan.df.select("*"), "formatted")
-        text += "".join(re.findall(r"^\(\d+\) (?:Project|\w*Aggregate)\b.*?(?=^\(\d+\) |\Z)", details, re.M | re.S))
-    return {name.lower() for name in CALL.findall(text)}
+    if truncated := [each for each in operators if TRUNCATION.search(each)]:
+        # The formatted plan shows more than 25 columns, but no more arguments of a function.
+        formatted = explain(plan.df.select("*"), "formatted")
+        details = "".join(re.findall(r"^\(\d+\) (?:Project|\w*Aggregate)\b.*?(?=^\(\d+\) |\Z)", formatted, re.M | re.S))
+        is_listed = details and all(each.startswith(("Project ", "Aggregate ")) for each in truncated)
+        if not is_listed or TRUNCATION.search(details) or CUT_OFF.search(formatted):
+            return False
+        text += details
+    return all(any(names.fullmatch(name.lower()) for names in known) for name in CALL.findall(text))

@@ -84,7 +84,8 @@ class ShardJobs:
 
     def is_deterministic(self) -> bool:
         """Return whether every attempt to read the tables is known to give the same rows."""
-        return all(classify_query(InputPlan(table.df, table.packing.spec.required_columns)) for table in self.tables)
+        plans = (InputPlan(table.df, table.packing.spec.required_columns) for table in self.tables)
+        return all(classify_query(plan) in ("scan", "bag") for plan in plans)
 
     def shuffle_source(self, placement: Placement, allow_direct_read: bool) -> DataFrame | RDD[pa.RecordBatch]:
         """Convert the source rows to blocks, with one partition per shard.

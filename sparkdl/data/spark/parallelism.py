@@ -7,6 +7,7 @@ input is gathered into few tasks, and a large or expensive one is split even if 
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -138,8 +139,9 @@ def count_slots(spark: SparkSession) -> int:
     parallelism = read_default_parallelism(spark)
     if not any(map(get_setting, PARALLELISM_KEYS)):
         return parallelism
-    if threads := re.match(r"local\[(\d+)", get_setting("spark.master")):
-        return max(1, int(threads[1]) // read_task_cpus(get_setting))
+    if threads := re.fullmatch(r"local(?:\[(\d+|\*).*)?", get_setting("spark.master")):
+        cores = min(parallelism, os.cpu_count() or 1) if threads[1] == "*" else int(threads[1] or 1)
+        return max(1, cores // read_task_cpus(get_setting))
     requested = count_requested_slots(get_setting)
     return int(requested) if 0 < requested < math.inf else parallelism
 

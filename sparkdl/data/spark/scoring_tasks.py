@@ -14,6 +14,7 @@ import math
 import operator
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import reduce
 
 from pyspark.sql import Column, DataFrame, Window
@@ -38,11 +39,8 @@ MIN_TASK_LIMIT = 256  # the limit on few slots, to which dynamic allocation may 
 TASK_ROWS = 64  # fewer rows make a language model's batches inefficient
 IMAGE_BYTES = 32 << 10  # assumed size of an image file
 MAX_SUMMED_WORK = 8  # of sources whose lengths one task adds up, such as 32 MB of files
-# In the plan of a query, or of its cached input.
-CHOSEN = re.compile(r"Repartition|Rebalance|REPARTITION_BY|REBALANCE|Coalesce ")
-CHOSEN_COUNT = re.compile(r"(?:Repartition |Coalesce |ByExpression \[.*\], )(\d+)|(\d+)\), REPARTITION_BY_NUM")
-SORT = re.compile(r"Sort .*, true, Statistics", re.S)
-REGROUPING = re.compile(r"GlobalLimit |Aggregate |Window |FlatMap\w*Groups")
+CHOSEN = re.compile(r"Coalesce |.*, (REPARTITION_BY|REBALANCE)", re.S)  # an exchange that the query asks for
+CHOSEN_COUNT = re.compile(r"Coalesce (\d+)|.*?(\d+)\), REPARTITION_BY_NUM", re.S)
 TASK = "_sparkdl_task"
 
 
@@ -87,13 +85,15 @@ def _split_cheap_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
         tasks = round_to_tasks(plan.work * weight, slots) if plan.work < math.inf else 1
         if weight <= SHUFFLE_GAIN:  # reading takes most of the time, and the split reads twice
             gain = SHUFFLE_GAIN if plan.work >= LONG_SCORING_TASKS else tasks
-    if tasks <= gain or tasks <= gain * (plan.partitions or math.inf) or classify_query(plan) != "scan":
+    if tasks <= gain or tasks <= gain * (plan.partitions or math.inf):
+        return plan.df
+    if classify_query(plan) not in ("scan", "projected scan"):
         return plan.df
     return _split_by_position(_number_rows(plan, cost, is_ordered=True), tasks, is_ordered=True)
 
 
 def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFrame:
-    """Repartition an expensive model's input if it is a scan or a bag. Otherwise warn of too few or too long tasks."""
+    """Repartition an expensive model's input if the query is known. Otherwise warn of too few or too long tasks."""
     partitions = plan.partitions or 0
     seconds = _estimate_scoring_s(plan, cost)
     tasks = _count_tasks(seconds or 0.0, cost, slots)
@@ -101,21 +101,22 @@ def _split_expensive_rows(plan: InputPlan, cost: RowCost, slots: int) -> DataFra
     if kind is None or (partitions >= slots and (seconds is None or plan.may_be_pruned)):
         _warn_of_unsplit_rows(plan, seconds or 0.0, slots, tasks)
         return plan.df
+    if kind == "projected scan":  # its values may differ between attempts
+        cost = replace(cost, text_chars={}, is_sampled=False)
     is_small = (plan.source_work <= MAX_SUMMED_WORK and not plan.may_expand) or partitions == 1
     splits_by_length = is_small and bool(cost.text_chars)
     if tasks == 1 or (partitions >= max(slots, tasks / SHUFFLE_GAIN) and not splits_by_length):
         return plan.df
-    numbered = _number_rows(plan, cost, is_ordered=kind == "scan")
+    numbered = _number_rows(plan, cost, is_ordered=kind != "bag")
     if splits_by_length:
         return _split_by_length(numbered, cost, slots, tasks)
-    return _split_by_position(numbered, tasks, is_ordered=kind == "scan")
+    return _split_by_position(numbered, tasks, is_ordered=kind != "bag")
 
 
 def _warn_of_unsplit_rows(plan: InputPlan, seconds: float, slots: int, tasks: int) -> None:
     """Warn if the input's own partitions are too few or too large, and name the call that gives `tasks` partitions."""
-    operators = (each for _, each in plan.nodes if "[uri#" not in each)  # without those of sparkdl's reader
-    last = next((each for each in operators if CHOSEN.search(each) or SORT.match(each) or REGROUPING.match(each)), "")
-    count = CHOSEN_COUNT.search(last)
+    last = plan.last_exchange
+    count = CHOSEN_COUNT.match(last)
     partitions = plan.partitions or (int(count[1] or count[2]) if count else 0)
     if partitions >= slots and seconds / partitions > LONG_TASK_S:
         log.warning(
@@ -125,10 +126,10 @@ def _warn_of_unsplit_rows(plan: InputPlan, seconds: float, slots: int, tasks: in
         )
     if max(partitions, 1) >= slots or plan.row_limit <= TASK_ROWS:
         return
-    if SORT.match(last):
-        advice = f"Replace orderBy(*keys) with repartitionByRange({tasks}, *keys).sortWithinPartitions(*keys)"
-    elif CHOSEN.search(last):
+    if CHOSEN.match(last):
         advice = f"Ask for more partitions, with repartition({tasks}) or repartition({tasks}, *keys)"
+    elif last.startswith("Exchange rangepartitioning"):
+        advice = f"Replace orderBy(*keys) with repartitionByRange({tasks}, *keys).sortWithinPartitions(*keys)"
     else:
         # A checkpoint fixes the rows of a nondeterministic query, so that a repeated task cannot lose any.
         advice = f"If the order of the rows does not matter, score df.localCheckpoint().repartition({tasks})"
