@@ -268,7 +268,7 @@ def test_the_file_of_a_dropped_model_leaves_the_scratch_disk(spark: SparkSession
 
     used, used_file = share(101)
     dropped_file = share(102)[1]
-    share(103)
+    assert len(broadcast_cached(spark, {"w": 103})._obsolete) >= 2, "the workers must unmap the files too"
     deadline = time.monotonic() + 120
     while dropped_file.exists() and time.monotonic() < deadline:
         gc.collect()

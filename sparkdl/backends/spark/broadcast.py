@@ -59,7 +59,7 @@ class BroadcastValue(Generic[T]):
 
     def __init__(self, broadcast: Broadcast[Any], key: int | None) -> None:
         self._broadcast, self._key = broadcast, key
-        self._obsolete = () if key is None else tuple(_destroyed)  # Spark does not tell the Python workers
+        self._obsolete = () if key is None else tuple(_destroyed.copy())  # Spark does not tell the Python workers
 
     @property
     def value(self) -> T:
@@ -99,9 +99,7 @@ class _ArrayAsBytes:
 
 _worker_cache: OrderedDict[int, Any] = OrderedDict()
 _destroyed = deque[int](maxlen=8 * MAX_KEPT)  # on the driver
-_driver_cache: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  # on the driver, by session and content
-_newest: dict[tuple[str, str], SharedValue[Any]] = {}  # outlives its owner, since a stream may load a model per batch
-_owners = weakref.WeakValueDictionary[tuple[str, str], Any]()
+_driver_cache: dict[tuple[str, str], SharedValue[Any]] = {}  # on the driver, by session and content
 _cleaners = weakref.WeakKeyDictionary[Any, Any]()  # by gateway
 _driver_cache_lock = threading.Lock()
 
@@ -123,26 +121,30 @@ def broadcast_cached(spark: SparkSession, value: T, *, owner: object = None) -> 
     """Broadcast a value to Spark tasks, reusing an earlier broadcast with the same content. No cleanup is needed.
 
     This keeps a streaming query that scores every batch from filling the driver's disk with model copies. A value stays
-    cached until `MAX_KEPT` newer ones have been shared, or until one has and `owner` is garbage. Classic Spark then
-    removes the value once no query refers to it.
+    cached until `MAX_KEPT` newer ones have been shared, or until `owner` is garbage. Classic Spark then removes the
+    value once no query refers to it.
     """
     session: Any = spark  # a Connect session has an id but no SparkContext
     key = session._session_id if is_connect_session(spark) else session.sparkContext.applicationId, hash_content(value)
     with _driver_cache_lock:
-        shared = _driver_cache.pop(key, None) or _newest.get(key)
+        shared = _driver_cache.pop(key, None)
         if shared is None:
             shared = share_with_tasks(spark, value)
             if isinstance(shared, BroadcastValue):
                 _delete_file_when_unused(shared._broadcast)
-        if owner is not None and isinstance(shared, BroadcastValue) and _owners.get(key) is not owner:
-            _owners[key] = owner
-            weakref.finalize(owner, _driver_cache.pop, key, None)
+            if isinstance(shared, BroadcastValue) and owner is not None:
+                weakref.finalize(owner, _forget, key)
         _driver_cache[key] = shared
-        _newest.clear()
-        _newest[key] = shared
-        while len(_driver_cache) > MAX_KEPT:
-            _driver_cache.popitem(last=False)
+        for oldest in list(_driver_cache.copy())[:-MAX_KEPT]:
+            _forget(oldest)
         return shared
+
+
+def _forget(key: tuple[str, str]) -> None:
+    """Drop a value from the driver's cache, and from those of the workers. A finalizer may call this at any time."""
+    shared = _driver_cache.pop(key, None)
+    if isinstance(shared, BroadcastValue) and shared._key is not None:
+        _destroyed.append(shared._key)
 
 
 def _broadcast(spark: SparkSession, value: Any, nbytes: int) -> Broadcast[Any]:
