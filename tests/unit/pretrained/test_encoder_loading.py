@@ -40,6 +40,7 @@ def folder(tmp_path):
 def hub(folder, tmp_path, monkeypatch):
     """Serve `folder` as the model "tiny/bert" on a loopback Hub, with an empty cache."""
     constants = pytest.importorskip("huggingface_hub.constants")
+    downloads = pytest.importorskip("huggingface_hub.file_download")
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
@@ -49,13 +50,14 @@ def hub(folder, tmp_path, monkeypatch):
             if "/resolve/" in self.path:
                 body = (folder / self.path.rpartition("/")[2]).read_bytes()
             status, headers = server.answer(self.command, self.path) or (200 if "tiny/bert" in self.path else 404, {})
-            self.send_response(status)
+            start = int(re.sub(r"\D", "", self.headers.get("Range", "0")))  # older clients resume a download
+            self.send_response(206 if start else status)
             for key, value in headers.items():
                 self.send_header(key, value)
             self.send_header("X-Repo-Commit", COMMIT)
             self.send_header("ETag", hashlib.sha256(body).hexdigest())
             if self.command == "GET" and self.path.endswith(".safetensors"):
-                body = body[: server.weight_bytes]
+                body = body[start : server.weight_bytes]
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body if self.command == "GET" else b"")
@@ -67,8 +69,10 @@ def hub(folder, tmp_path, monkeypatch):
         server.weight_bytes, url = None, f"http://127.0.0.1:{server.server_port}"
         server.answer = lambda method, path: None  # or a status and its headers
         template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        for module in (constants, downloads):  # older versions copy the constants into the second module
+            monkeypatch.setattr(module, "HUGGINGFACE_CO_URL_TEMPLATE", template, raising=False)
         monkeypatch.setattr(constants, "ENDPOINT", url)
+        assert downloads.hf_hub_url("tiny/bert", "config.json").startswith(url)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
         for name in ("HF_HUB_CACHE", "HF_ASSETS_CACHE"):
