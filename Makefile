@@ -11,6 +11,7 @@ LONG   ?= -m "not long" -p tests.support.without_heavy_packages
 CPU     :=
 PACKAGE :=
 SUBJECT := *
+TIERS   := test test-fixed
 
 # The tests must pass with the rounding of other processors: CPU=avx2 keeps every library from using AVX-512, and
 # CPU=numpy switches the compiled kernels off.
@@ -52,12 +53,13 @@ ARCHIVE_CLASSES := bash scripts/archive_spark.sh \
 
 TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg serve test
 PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -p tests.support.without_source_constants
-TIMED       := -p tests.support.durations
-QUICK_TESTS := $(PYTEST) $(TIMED) $(LONG)
+QUICK_TESTS := $(PYTEST) $(LONG)
 # Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy. The shared
 # sessions fill the 48 MB code cache that a JVM has without C2. With C2, they would take more time in total.
-LONG_TESTS  := env SPARK_SUBMIT_OPTS=-XX:ReservedCodeCacheSize=240m $(PYTEST) $(TIMED) -n 3 -m long
-SELECT      := $(BIN)/python -m tests.support.selection
+LONG_TESTS  := env SPARK_SUBMIT_OPTS=-XX:ReservedCodeCacheSize=240m $(PYTEST) -n 3 -m long
+# The fixed long tests are those that .ci/nightly does not list, and a lost executor on a standalone cluster.
+FIXED       := -m "long and not nightly" tests/platforms/test_standalone.py::test_job_survives_a_hung_executor \
+    tests/system tests/contract tests/unit
 # The folders of tests/unit whose results depend on no kernel and no matrix product.
 NOT_NUMERICAL := backends codec config data/io distributed doctor project samplers simulate storage
 
@@ -67,7 +69,7 @@ DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incuba
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help env test-env spark-env run test replay test-long test-affected test-quality baseline durations test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
+.PHONY: help env test-env spark-env run test replay test-long test-fixed test-quality coverage test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | expand -t 16
@@ -93,28 +95,26 @@ run: ## run a job with spark-submit: JOB=train, CONF=conf/digits.toml, MASTER=lo
 test: test-env ## run the quick tests: ARGS="-k name" selects some, ARGS="-n 0" uses one process
 	@$(QUICK_TESTS) $(ARGS)
 
-replay: test-env ## list the fits that differ from those of a base commit: ARGS="--base HEAD 'strategy/*'"
+replay: test-env ## list the fits that differ from those of the last release: ARGS="--base HEAD 'strategy/*'"
 	@$(BIN)/python -m tests.support.replay $(ARGS)
 
-test-long: spark-env ## run the long tests: PACKAGE=lake selects a package's
-	@set -f; tests=$$($(if $(PACKAGE),$(SELECT) --package $(PACKAGE))) && $(LONG_TESTS) $$tests $(ARGS)
+test-long: spark-env ## run all long tests, also the nightly ones: PACKAGE=lake selects a package's
+	@set -f; tests=$$($(if $(PACKAGE),$(BIN)/python -m tests.support.package_tests $(PACKAGE))) && $(LONG_TESTS) $$tests $(ARGS)
 
-test-affected: spark-env ## run the long tests that .ci/run selects for the changes since it last passed
-	@set -f; tests=$$($(SELECT) --affected) && $(LONG_TESTS) $$tests $(ARGS)
+test-fixed: spark-env ## run the long tests that every change must pass
+	@$(LONG_TESTS) $(FIXED) $(ARGS)
 
 test-quality: spark-env ## compare the errors of default fits with those of each release
 	@$(PYTEST) --dist load -o testpaths=tests/quality $(ARGS)
 
-# For .ci/run, once all of its tiers have passed.
-baseline:
-	@$(BIN)/python -m tests.support.baseline "$(TESTED)"
-
-# pytest exits with 5 if the files have no tests of the tier.
-durations: spark-env ## measure new and changed test files, and update .ci/durations; ARGS names other files or folders
-	@set -e; \
-	record() { "$$@" --strict-skips --record-durations || [ $$? = 5 ]; }; \
-	files=$(if $(ARGS),"$(ARGS)",$$($(SELECT) --changed quick)); [ -z "$$files" ] || record $(QUICK_TESTS) $$files; \
-	files=$(if $(ARGS),"$(ARGS)",$$($(SELECT) --changed long)); [ -z "$$files" ] || record $(LONG_TESTS) $$files
+# Compiled kernels, Spark's Python workers and processes that a test kills report no lines.
+coverage: export COVERAGE_PROCESS_START := $(CURDIR)/pyproject.toml
+coverage: export COVERAGE_FILE := $(CURDIR)/out/coverage/data
+coverage: env ## measure the lines that .ci/run's tests reach; TIERS="test-long" selects other targets
+	@rm -rf out/coverage && mkdir -p out/coverage
+	@status=0; $(MAKE) --no-print-directory -k $(TIERS) || status=$$?; \
+	$(BIN)/coverage combine --quiet && $(BIN)/coverage report && $(BIN)/coverage html --quiet -d out/coverage/html; \
+	exit $$status
 
 test-rounding: ## run the numerical quick tests with AVX2 only, and without compiled kernels
 	@$(MAKE) --no-print-directory test CPU=avx2 ARGS="$(NOT_NUMERICAL:%=--ignore tests/unit/%)"

@@ -5,7 +5,7 @@ through a .pth file, and holds what pip adds or upgrades for that extra. An envi
 change; delete .venv-extras to get new releases of the indirect dependencies.
 
 Usage: test_extras.py PYTHON [NAME...], where PYTHON is the oldest supported interpreter, and the names select
-environments, as in `core faiss`.
+environments, as in `core faiss`. `ENVIRONMENTS=extras EXTRAS="faiss mlflow" make test-versions` runs only this step.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support.draws import GRID
 from tests.support.one_core import one_core as one_core
 from tests.support.spark_processes import JVM, PRELOADED_WORKERS, ROOT, SMALL_QUERIES
 
@@ -27,15 +26,11 @@ gc.set_threshold(*gc.get_threshold()[:2], 200)
 
 TESTS = ROOT / "tests"
 
-# The seed of random test data. Unlike GRID, it is fixed, because no run could check every seed in advance.
+# The seed of random test data. It is fixed even with `.ci/run --all`, because no run could check every seed.
 DRAW = int(os.environ.get("SPARKDL_DRAW", "202652"))
 
 settings.register_profile("sparkdl", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("sparkdl")
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    terminalreporter.line(f"Repeat this draw of combinations with SPARKDL_GRID={GRID}.")
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -1,5 +1,4 @@
-# A change runs the long tests and the tiers that it affects. Every week, everything runs, which also notices
-# new releases of dependencies.
+# Every change runs the same tests. Every night, everything runs, which also notices new releases of dependencies.
 name: CI
 
 on:
@@ -7,7 +6,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 3 * * 1"
+    - cron: "17 3 * * *"
 
 permissions:
   contents: read
@@ -26,7 +25,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the replay and the choice of long tests need the commit at which CI last passed
+          fetch-depth: 0 # the replay needs the commit of the last release
       - run: git config --global --add safe.directory "$PWD" # the checkout belongs to another user than the container's
       - uses: actions/setup-node@v4
         with:

@@ -18,7 +18,7 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
 
     Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id,
-    and keeps its marks. The partners vary with the commit, and SPARKDL_GRID=all runs the full product.
+    and keeps its marks. SPARKDL_GRID draws the partners, and SPARKDL_GRID=all runs the full product.
     """
     leading, *others = ([as_param(value) for value in values] for values in axes.values())
     assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"

@@ -1,6 +1,6 @@
 """Every strategy with every option: the option takes effect unless the compatibility table rejects the pair.
 
-Each commit trains another sample of the supported pairs; SPARKDL_GRID=all trains all of them.
+A run trains a fixed sample of the supported pairs; SPARKDL_GRID=all trains all of them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Randomly corrupted configurations and models either load or raise an error that locates the fault.
 
-Each commit tries another sample of the mutations; SPARKDL_GRID=all tries all of them.
+A run tries a fixed sample of the mutations; SPARKDL_GRID=all tries all of them.
 """
 
 from __future__ import annotations

@@ -1,16 +1,12 @@
-"""Samples of a finite set of test cases, which vary with the commit.
+"""Fixed samples of a finite set of test cases.
 
-SPARKDL_GRID repeats the draw that a run has printed. With SPARKDL_GRID=all, every case runs.
+SPARKDL_GRID selects another sample. With SPARKDL_GRID=all, every case runs.
 """
 
 import os
 import random
 
-from tests.support.history import find_head
-from tests.support.spark_processes import ROOT
-
-# Test processes inherit the variable, so they agree even if a commit is made while they start.
-GRID = os.environ["SPARKDL_GRID"] = os.environ.get("SPARKDL_GRID") or find_head(ROOT)[:8] or "0"
+GRID = os.environ.get("SPARKDL_GRID") or "0"
 
 
 def draw_cases(cases, count, salt=""):

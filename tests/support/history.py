@@ -39,12 +39,6 @@ def commit_all(root):
     assert run_git(root, *settings, "commit", "-m", "change")
 
 
-def find_head(root):
-    return run_git(root, "rev-parse", "HEAD")
-
-
-def list_changed_files(root, commit):
-    """List the files that differ from a commit, including deleted and untracked ones."""
-    tracked = run_git(root, "diff", "--name-only", "--no-renames", "-z", commit, "--")
-    untracked = run_git(root, "ls-files", "--others", "--exclude-standard", "-z")
-    return sorted({*(tracked + untracked).split("\0")} - {""})
+def find_commit(root, name):
+    """Return the hash of a commit, or "" if the checkout lacks it."""
+    return run_git(root, "rev-parse", "--verify", "--end-of-options", f"{name}^{{commit}}")

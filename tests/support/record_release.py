@@ -3,6 +3,21 @@
     .venv/bin/python -m tests.support.record_release COMMIT [PART ...]
 
 Only missing records are written, so the same command adds a new scenario to an earlier release.
+
+Each part has its scenarios in tests/support (see PARTS), and later code must:
+
+api         Accept the names, signatures, configuration keys, subcommands and flags. From 0.5.0, the [internal] members
+            of docs/api.toml and modules without __all__ are left out.
+files       Predict the same with the models, continue the checkpoints and registries, and run the job scripts.
+requests    Give each HTTP request the same status and predictions. A status of 500 must have become 400. Error messages
+            are not pinned, nor are the 400s and nulls with which 0.5.0 answered omitted fields.
+exit_codes  Exit with the same codes.
+runs        Continue a checkpoint and a tuning journal of each task, to the release's results.
+registries  Update a registry of each kind of model that the last release wrote, without its base model.
+guesses     Infer the same. Only the last two releases keep this record.
+quality     Have at most 5 % more error on each program. Seeds have a standard deviation of at most 3 %, and noisier
+            programs run three.
+module      Load and resume a PyTorch module.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""A pytest plugin that divides the tests between `make test` and `make test-long`.
+"""A pytest plugin that divides the tests between `make test`, `make test-fixed` and the nightly run.
 
 A test is long if it is marked `long`, or if it uses Spark and is not marked `smoke`. Of the cases of a test that is
-marked `quick_sample`, a third is drawn for the quick tier, and the others are long.
+marked `quick_sample`, a third is drawn for the quick tier, and the others are long. A long test is marked
+`nightly` if .ci/nightly lists it.
 """
 
 import functools
@@ -18,7 +19,7 @@ LONG_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.long", re.MULTILINE)
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "quick_sample: a third of the cases, drawn by the commit, is quick")
+    config.addinivalue_line("markers", "quick_sample: a fixed third of the cases is quick")
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -30,7 +31,7 @@ def pytest_ignore_collect(collection_path, config):
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     for item in items:
         if "spark" in item.fixturenames and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.long)
@@ -41,6 +42,17 @@ def pytest_collection_modifyitems(items):
     for test, cases in sampled.items():
         for item in {*cases} - {*draw_cases(cases, math.ceil(len(cases) / 3), salt=test)}:
             item.add_marker(pytest.mark.long)
+    listed = read_nightly_list(config.rootpath)
+    for item in items:
+        names = {item.nodeid, item.nodeid.partition("[")[0], item.nodeid.partition("::")[0]}
+        if item.get_closest_marker("long") and names & listed and not any(f"!{name}" in listed for name in names):
+            item.add_marker(pytest.mark.nightly)
+
+
+def read_nightly_list(root):
+    path = root / ".ci/nightly"
+    lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+    return {line for line in lines if line and not line.startswith("#")}
 
 
 @functools.cache

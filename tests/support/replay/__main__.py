@@ -1,6 +1,6 @@
-"""Run the fits of tests/support/replay/fits.py at a base commit and at the work tree, and list those that differ.
+"""Run the fits of tests/support/replay/fits.py at the last release and at the work tree, and list those that differ.
 
-A difference must be declared in .ci/baseline.toml, and then runs the quality programs of its fit. No result is stored,
+A difference must be declared in .ci/replay.toml, and then runs the quality programs of its fit. No result is stored,
 because processors round differently.
 """
 
@@ -17,24 +17,14 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from sparkdl.compiled.cache import PACKAGE_ROOT
-from tests.support import baseline
-from tests.support.history import extract_commit, run_git
+from sparkdl.versions import tomllib
+from tests.support.history import extract_commit, find_commit
 from tests.support.replay.fits import FITS, select_fits
 from tests.support.spark_processes import ROOT, environment
 
+SETTINGS = ".ci/replay.toml"
 TIMEOUT_S = 1800
 QUALITY_TEST = "tests/quality/test_released_quality.py::test_program_is_no_worse_than_in_any_release"
-
-
-def choose_base(root, recorded):
-    """Return the commit to compare with, or "" without one, and a message on what that comparison cannot cover."""
-    if recorded:
-        return recorded, ""
-    oldest = run_git(root, "rev-list", "--max-parents=0", "HEAD").partition("\n")[0]
-    missing = f"This checkout lacks the commit in {baseline.PATH}"
-    if oldest and run_git(root, "rev-parse", "--is-shallow-repository") == "true":
-        return oldest, f"{missing}, so changes up to {oldest[:8]} cannot be compared. Run `git fetch --unshallow`."
-    return "", f"{missing}, so no result can be compared. The fits are only checked for errors."
 
 
 def run_fits(checkouts, patterns, scratch):
@@ -96,7 +86,7 @@ def check_declarations(declared):
     for pattern, reason in declared.items():
         if not select_fits([pattern]) or not isinstance(reason, str) or not reason.strip():
             sys.exit(
-                f"An entry of [changed_fits] in {baseline.PATH} must match a fit and give a reason; got {pattern!r} = "
+                f"An entry of [changed_fits] in {SETTINGS} must match a fit and give a reason; got {pattern!r} = "
                 f'{reason!r}. Write "strategy/gossip*" = "why the results change".'
             )
 
@@ -114,40 +104,34 @@ def run_quality_programs(fits):
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.support.replay", description=__doc__)
     parser.add_argument("patterns", nargs="*", metavar="PATTERN", default=["*"], help="such as 'strategy/gossip*'")
-    parser.add_argument("--base", help=f"the commit to compare with (default: that of {baseline.PATH})")
+    parser.add_argument("--base", help=f"the commit to compare with (default: the release in {SETTINGS})")
     parser.add_argument("--no-quality", action="store_true", help="do not run the quality programs")
     args = parser.parse_args()
     if unmatched := [pattern for pattern in args.patterns if not select_fits([pattern])]:
         parser.error(f"a pattern must match a fit; got {unmatched[0]}. The fits are {', '.join(FITS)}")
-    if args.base and not baseline.find_commit(ROOT, args.base):
-        parser.error(f"--base must be a commit of this checkout; got {args.base}")
     return args
 
 
 def main():
     args = parse_arguments()
-    recorded, declared = baseline.read_baseline(ROOT)
-    check_declarations(declared)
-    wanted = baseline.find_commit(ROOT, args.base) if args.base else recorded
-    if wanted != recorded:  # the declarations describe the differences from the baseline
-        declared = {}
-    base, limit = choose_base(ROOT, wanted)
+    settings = tomllib.loads((ROOT / SETTINGS).read_text(encoding="utf-8"))
+    check_declarations(settings["changed_fits"])
+    name = args.base or settings["release"]
+    if not (base := find_commit(ROOT, name)):
+        sys.exit(f"The replay needs the commit {name}, which this checkout lacks. Run `git fetch --unshallow`.")
+    # The declarations describe the differences from the release.
+    declared = settings["changed_fits"] if base == find_commit(ROOT, settings["release"]) else {}
     with tempfile.TemporaryDirectory() as temporary:
         scratch = Path(temporary)
-        checkouts = [ROOT, extract_commit(ROOT, base, scratch / "base")] if base else [ROOT]
-        after, *others = run_fits(checkouts, args.patterns, scratch)
-    lines, changed, faults = compare(others[0] if others else {}, after, declared)
+        after, before = run_fits([ROOT, extract_commit(ROOT, base, scratch / "base")], args.patterns, scratch)
+    lines, changed, faults = compare(before, after, declared)
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    scope = f"against {base[:8]}" if base else "without a comparison"
     lines.append(
-        f"Replayed {len(after)} fits {scope} in {usage.ru_utime + usage.ru_stime:.0f} CPU seconds: "
+        f"Replayed {len(after)} fits against {base[:8]} in {usage.ru_utime + usage.ru_stime:.0f} CPU seconds: "
         f"{len(changed)} differ as declared, and {faults} fail or differ without a declaration."
     )
-    if limit:  # a declared change may precede the history
-        lines.append(limit)
-        changed = [name for name in select_fits(declared) if name in after]
     if faults:
-        lines.append(f"If a difference is intended, add the fit and the reason to [changed_fits] in {baseline.PATH}.")
+        lines.append(f"If a difference is intended, add the fit and the reason to [changed_fits] in {SETTINGS}.")
     print(*lines, sep="\n", flush=True)
     if faults:
         return 1

@@ -12,8 +12,8 @@ from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.strategies import STRATEGIES
 from sparkdl.tasks.registry import BUILT_IN
-from tests.support import baseline, quality
-from tests.support.history import commit_all, find_head, run_git
+from tests.support import quality
+from tests.support.history import commit_all, find_commit, run_git
 from tests.support.replay import __main__ as replay
 from tests.support.replay import fits
 from tests.support.spark_processes import ROOT, environment
@@ -73,7 +73,7 @@ def project(tmp_path):
     (root / ".git").mkdir()
     run_git(root, "init")
     commit_all(root)
-    baseline.write_baseline(root, find_head(root))
+    (root / replay.SETTINGS).write_text(f'release = "{find_commit(root, "HEAD")}"\n[changed_fits]\n')
     return root
 
 
@@ -90,7 +90,7 @@ def test_a_one_line_change_fails_until_it_is_declared_and_then_selects_its_progr
     path.write_text(path.read_text().replace("turn = run.step // self._period", "turn = run.step"))
     code, output = run_replay(project)
     assert (code, re.findall(r"UNDECLARED +(\S+):", output)) == (1, ["strategy/gossip_period"]), output
-    with (project / baseline.PATH).open("a") as file:
+    with (project / replay.SETTINGS).open("a") as file:
         file.write('"strategy/*" = "other partners"\n')
     code, output = run_replay(project)
     assert code == 0, output
@@ -98,13 +98,9 @@ def test_a_one_line_change_fails_until_it_is_declared_and_then_selects_its_progr
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("history", "message"), [("shallow", "up to"), ("none", "no result can be compared")])
-def test_a_clone_without_the_base_says_what_it_cannot_compare(project, history, message, tmp_path):
+def test_a_clone_without_the_release_fails(project, tmp_path):
     commit_all(project)
     run_git(project, "clone", "--depth=1", project.as_uri(), str(clone := tmp_path / "clone"))
-    if history == "none":
-        shutil.rmtree(clone / ".git")
     code, output = run_replay(clone)
-    assert code == 0, output
-    assert message in output
-    assert "Replayed 2 fits" in output
+    assert code == 1
+    assert "git fetch --unshallow" in output

@@ -1,4 +1,4 @@
-"""Every test runs in exactly one of the quick and the long tier."""
+"""Every test runs in exactly one of the quick and the long tier, and a list makes long tests nightly."""
 
 import re
 import subprocess
@@ -7,7 +7,11 @@ from collections import Counter
 
 import pytest
 
-from tests.support.spark_processes import environment
+from tests.contract import rotation
+from tests.support import draws
+from tests.support.package_tests import select_package
+from tests.support.spark_processes import ROOT, environment
+from tests.support.tiers import read_nightly_list
 
 TESTS = """
 import pytest
@@ -32,10 +36,14 @@ def test_sampled(case): pass
     [
         ("not long", {"plain": 1, "smoke": 1, "sampled": 3}),
         ("long", {"on_spark": 1, "slow": 1, "heavy": 1, "sampled": 4}),
+        ("long and not nightly", {"slow": 1, "heavy": 1}),
     ],
 )
 def test_tiers_divide_the_tests(tmp_path, selection, names):
     (tmp_path / "test_mixed.py").write_text(TESTS)
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci/nightly").write_text("test_mixed.py\n!test_mixed.py::test_slow\n")
     heavy = "import pytest\nopen('imported', 'w').close()\npytestmark = pytest.mark.long\ndef test_heavy(): pass\n"
     (tmp_path / "test_whole.py").write_text(heavy)
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "--collect-only", "-q", "-m", selection]
@@ -43,3 +51,44 @@ def test_tiers_divide_the_tests(tmp_path, selection, names):
     output = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=300).stdout
     assert Counter(re.findall(r"::test_(\w+)", output)) == names
     assert (tmp_path / "imported").exists() is ("heavy" in names)
+
+
+def test_the_nightly_list_names_existing_tests_and_no_contract():
+    for line in read_nightly_list(ROOT):
+        file, _, name = line.removeprefix("!").partition("[")[0].partition("::")
+        assert f"def {name}" in (ROOT / file).read_text(encoding="utf-8"), line
+        assert not re.match(r"tests/contract/|.*/test_released_", file), line
+
+
+def test_combinations_follow_the_draw(monkeypatch):
+    def draw(grid):
+        monkeypatch.setattr(draws, "GRID", grid)
+        monkeypatch.setattr(rotation, "GRID", grid)
+        pairs = [case.values for case in rotation.in_rotation(x=range(6), y=range(5)).args[1]]
+        assert {y for _, y in pairs} == {*range(5)}
+        return draws.draw_cases(range(30), 6), pairs
+
+    for first, again, other, whole in zip(*map(draw, ["1", "1", "2", "all"]), strict=True):
+        assert first == again != other
+        assert (len({*first}), len({*whole})) == (6, 30)
+
+
+def test_a_package_selects_its_folder_and_the_files_that_use_it(tmp_path):
+    users = {
+        "tests/system/test_helper.py": "from tests.support import lakes",
+        "tests/system/test_import.py": "def test_it():\n    from sparkdl.lake.run import runner",
+        "tests/system/test_name.py": "from sparkdl import nn, lake",
+        "tests/contract/test_attribute.py": "import sparkdl\nsparkdl.lake.retrain()",
+        "tests/unit/lake/run/test_own.py": "",
+    }
+    others = {
+        "sparkdl/lake/__init__.py": "",
+        "tests/support/lakes.py": "import sparkdl.lake",
+        "tests/unit/test_other.py": "import sparkdl.lakeside",
+    }
+    for name, text in (users | others).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert select_package(tmp_path, "lake") == list(users)
+    with pytest.raises(SystemExit, match="one of lake; got pond"):
+        select_package(tmp_path, "pond")
