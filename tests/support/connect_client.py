@@ -24,10 +24,10 @@ from pyspark.sql import SparkSession
 import sparkdl
 from sparkdl import nn, optim, tuning
 from sparkdl.api.sources import create_backend
+from sparkdl.backends.spark.broadcast import share_with_tasks
 from sparkdl.backends.spark.connect import jobs
 from sparkdl.cli.commands import predict
 from sparkdl.comm import TransportOptions
-from sparkdl.backends.spark.broadcast import share_with_tasks
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parallelism import count_reading_tasks

@@ -7,7 +7,6 @@ can be recomputed.
 
 from __future__ import annotations
 
-import itertools
 import logging
 import os
 import shutil
@@ -173,7 +172,6 @@ def write_shards(
     spec.check_for_training(parts, valid_df is not None)
     placement = Placement.from_rank_count(shards) if isinstance(shards, int) else shards
     started, folder = time.monotonic(), f"sparkdl-{uuid.uuid4().hex}"
-    kept: CachedShardLocations | None = None
     use_driver_python(df.sparkSession)
     try:
         packing = match_training_types(resolve_dataframe_storage(df, spec), preprocess)
@@ -186,39 +184,19 @@ def write_shards(
         packings = [table.packing for table in tables]
         key = generate_key() if read_security(df.sparkSession).encrypts_disks else ""
         jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings), key)
-        allow_direct_read = True
-        for attempt in itertools.count(1):
-            try:
-                blocks = jobs.shuffle_source(placement, allow_direct_read)
-                kept = jobs.plan_writing(blocks, parts, folder)
-                handles = kept.write()
-                info = build_data_info(
-                    handles,
-                    packing,
-                    labels,
-                    preprocess,
-                    placement,
-                    value_counts=value_counts,
-                    _can_reread=_corrections is not None,
-                    _is_deterministic=jobs.is_deterministic,
-                )
-                break
-            except SPARK_ERRORS as e:
-                if not (allow_direct_read and is_direct_read_error(e)):
-                    raise
-                allow_direct_read = False
-            except MixedAttemptsError:
-                if kept is None or attempt >= WRITE_ATTEMPTS:
-                    raise
-                log.warning("Spark has read lost rows again, with another result; writing all shards again")
-                _delete_shards(kept, folder, handles)
-                kept = None
-    except BaseException as e:
-        if kept is not None:  # else nothing has been written
-            _delete_shards(kept, folder)
-        if isinstance(e, SPARK_ERRORS):
-            raise convert_ingest_error(e) from e
-        raise
+        describe = partial(
+            build_data_info,
+            packing=packing,
+            labels=labels,
+            preprocess=preprocess,
+            placement=placement,
+            value_counts=value_counts,
+            _can_reread=_corrections is not None,
+            _is_deterministic=jobs.is_deterministic,
+        )
+        blocks, kept, handles, info = _write_with_retries(jobs, placement, folder, describe)
+    except SPARK_ERRORS as e:
+        raise convert_ingest_error(e) from e
     if (choices := get_saved_reader_settings(df)) is not None:
         info = replace(info, csv=choices.options, detected=choices.detected or info.detected)
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
@@ -226,6 +204,34 @@ def write_shards(
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
     jobs = replace(jobs, checksums=_list_checksums(handles))
     return SparkShards(kept, drop_statistics(handles), info, folder, partial(_regroup, jobs, blocks))
+
+
+def _write_with_retries(
+    jobs: ShardJobs, placement: Placement, folder: str, describe: Callable[[tuple[ShardHandle, ...]], DataInfo]
+) -> tuple[DataFrame | RDD[pa.RecordBatch], CachedShardLocations, tuple[ShardHandle, ...], DataInfo]:
+    """Write and `describe` the shards. Return the shuffled blocks, the cached locations, the handles and the result.
+
+    The job is repeated if PyArrow cannot read the files directly, or if Spark has mixed the attempts of a task.
+    """
+    allow_direct_read = True
+    attempts = 1
+    while True:
+        kept = None
+        try:
+            blocks = jobs.shuffle_source(placement, allow_direct_read)
+            kept = jobs.plan_writing(blocks, len(placement.parts), folder)
+            handles = kept.write()
+            return blocks, kept, handles, describe(handles)
+        except BaseException as e:
+            if allow_direct_read and isinstance(e, SPARK_ERRORS) and is_direct_read_error(e):
+                allow_direct_read = False
+                continue
+            if kept is not None:  # else nothing has been written
+                _delete_shards(kept, folder)
+            if not isinstance(e, MixedAttemptsError) or attempts == WRITE_ATTEMPTS:
+                raise
+            attempts += 1
+            log.warning("Spark has read lost rows again, with another result; writing all shards again")
 
 
 def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
