@@ -37,7 +37,7 @@ def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool)
         snapshot = spark.sql(f"SHOW TBLPROPERTIES {name} ('current-snapshot-id')").collect()[0]["value"]
         return Pins(version=snapshot if snapshot.isdecimal() else "")
     version = str(spark.sql(f"DESCRIBE HISTORY {name} LIMIT 1").collect()[0]["version"])
-    return Pins(version=version, digest=_digest_rows(spark.table(name)) if in_place else None)
+    return Pins(version=version, digest=_digest_rows(spark.table(name), F.lit(True)) if in_place else None)
 
 
 def require_pinned_rows(
@@ -53,7 +53,7 @@ def require_pinned_rows(
         condition = _match_partitions(_replace_empty_strings(partitions, partitions.columns))
         condition = F.expr(options["replacewhere"]) if "replacewhere" in options else condition
         versions = (spark.read.option("versionAsOf", pins.version).table(name), spark.table(name))
-        if condition is not None and len({_digest_rows(each.where(condition)) for each in versions}) > 1:
+        if condition is not None and len({_digest_rows(each, condition) for each in versions}) > 1:
             raise build_conflict(name, CHANGED_ROWS)
     if pins.digest is None:
         return rows
@@ -61,9 +61,9 @@ def require_pinned_rows(
     return rows.where(f"assert_true({current} = '{pins.digest}', '{CHANGED_ROWS}') IS NULL")
 
 
-def _digest_rows(table: DataFrame) -> str:
-    """Hash the file of each row, which reads no column. The result also changes with a deletion vector."""
-    return str(table.alias("pinned").selectExpr(DIGEST).collect()[0][0])
+def _digest_rows(table: DataFrame, condition: Column) -> str:
+    """Hash the file of each matching row, which reads no column. The result also changes with a deletion vector."""
+    return str(table.alias("pinned").where(condition).selectExpr(DIGEST).collect()[0][0])
 
 
 def write_delta_path(
