@@ -9,6 +9,7 @@ import pytest
 
 import sparkdl
 from sparkdl.strategies import STRATEGIES, Gossip, ModelAveraging
+from tests.contract.rotation import in_rotation
 from tests.support.task_cases import CASES, compute_numbers
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -20,9 +21,9 @@ DATA_PARALLEL |= {"driver_rounds": ModelAveraging(through="driver"), "asynchrono
 WITHOUT_MOVING_AVERAGE = ("parameter_server", "hogwild", "multi_site")
 
 
-def train(name, strategy, workers, **options):
+def train(name, strategy, workers, epochs=3, **options):
     case = CASES[name]
-    training = {"epochs": 3, "dashboard": False}
+    training = {"epochs": epochs, "dashboard": False}
     tasks = []
     options |= {"training": training, "strategy": strategy, "workers": workers, "on_start": tasks.append}
     return sparkdl.fit(case.make_rows(ROWS, 0), case.model, case.spec, **options), tasks[0]
@@ -42,11 +43,10 @@ def measure_loss(name, model):
 
 @functools.cache
 def measure_initial_loss(name):
-    return measure_loss(name, train(name, "auto", 1, optimizer={"lr": 1e-12})[0])
+    return measure_loss(name, train(name, "auto", 1, epochs=1, optimizer={"lr": 1e-12})[0])
 
 
-@pytest.mark.parametrize("strategy", DATA_PARALLEL)
-@pytest.mark.parametrize("name", CASES)
+@in_rotation(rounds=2, name=CASES, strategy=DATA_PARALLEL)
 def test_the_default_model_keeps_its_recipe_and_learns(name, strategy):
     alone, expected = train_alone(name)
     model, task = train(name, DATA_PARALLEL[strategy], 2)
