@@ -21,6 +21,8 @@ from sparkdl.tasks.registry import TASKS, get_task
 from sparkdl.tracking.mlflow_model import package_model
 from sparkdl.tuning import search
 from tests.support.commands import require_success
+from tests.support.draws import GRID
+from tests.support.lakes import CheckedTables, Tables, run_night
 from tests.support.scoring import post_to_mlflow, predict_with_onnx
 from tests.support.task_cases import CASES, DAYS, compute_numbers, list_numbers
 
@@ -30,7 +32,12 @@ ROWS = 520  # enough for the default model to be bagged
 BRIEFLY = {"epochs": 2}
 # These tasks share their default recipe with classification, regression or anomaly, which are trained in full.
 SHORTENED = {name: {"bags": 2} for name in ("multilabel", "quantile", "rating", "alerting")} | {"autoencoder": {}}
+if GRID != "all":  # these default fits take seconds each
+    SHORTENED |= {"regression": {"bags": 2}, "segmentation": {}}
+BAGGED = ("classification", "regression", "multilabel", "quantile", "rating", "alerting")
 WITHOUT_ONNX = ("tagging", "generation", "text_pairs", "forecasting", "recommendation")
+# One task each with a nested label, without a label, and with histories. The others are retrained on tables in memory.
+RETRAINED_ON_SPARK = CASES if GRID == "all" else ("segmentation", "text_pairs", "forecasting")
 OUTPUT_LABELS = ("rating", "segmentation", "tagging", "generation")
 
 
@@ -132,7 +139,8 @@ def test_a_search_finds_the_rate_that_learns(name, case):
     # The encoder has random weights and learns slowly, and an untrained forecaster already repeats the season.
     if name in ("text_pairs", "forecasting"):
         options["training"] |= {"epochs": 6}
-    result = search(case.make_rows(ROWS, 0), case.model, spec, {"optimizer.lr": [1e-9, 3e-3]}, **options)
+    net = {**case.model, "bags": 2} if name in BAGGED else case.model
+    result = search(case.make_rows(ROWS, 0), net, spec, {"optimizer.lr": [1e-9, 3e-3]}, **options)
     assert result.model._task.name == name
     assert result.settings["optimizer"]["lr"] == 3e-3
 
@@ -183,18 +191,25 @@ def assert_has_predictions(scored, model, rows):
 )
 def test_a_registry_is_retrained_and_scores_a_partition(task, spark, tmp_path):
     case = CASES[task]
-    rows = case.make_rows(ROWS, 0)
+    rows = case.make_rows(240, 0)
     pq.write_to_dataset(rows, tmp_path / "lake", partition_cols=["day"])
     sections = {
         case.section: dict(case.keys),
         "model": dict(case.model),
-        "training": {**case.training, **BRIEFLY, "workers": 1},
+        "training": {**case.training, "epochs": 1, "workers": 1},
         "lake": {"path": "lake", "partition": "day", "type": "int"},
         "registry": {"path": "registry", "name": "m"},
     }
     config = from_dict(sections, folder=str(tmp_path))
-    assert retrain(config, str(DAYS - 2), spark=spark).decision == "promoted"
-    served = ServedModel(Registry.at(tmp_path / "registry", "m"))
+    registry = Registry.at(tmp_path / "registry", "m")
+    if task in RETRAINED_ON_SPARK:
+        result = retrain(config, str(DAYS - 2), spark=spark)
+    else:
+        days = {day: rows.filter(rows["day"].to_numpy() == day) for day in range(DAYS)}
+        lake = CheckedTables(config, days) if task == "own_network" else Tables(days)
+        result = run_night(config, registry, lake, DAYS - 2)
+    assert result.decision == "promoted"
+    served = ServedModel(registry)
     last = DAYS - 1
     for _ in range(2):  # the second call recognizes the earlier predictions
         version, count = score_partition(served, str(last), str(tmp_path / "out"), spark=spark)
