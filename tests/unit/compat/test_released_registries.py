@@ -3,24 +3,51 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 
 from sparkdl.lake import Registry
 from sparkdl.lake.adaptive.refit import has_model_changed
+from sparkdl.lake.api import use_registered_base
 from sparkdl.lake.erasure.settings import restore_config
+from sparkdl.lake.partitions.manifest import Partition
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import released_registries
+from tests.support.draws import GRID
+from tests.support.lakes import CheckedTables, Tables, run_night
 from tests.support.quality import UNRELEASED_PROGRAMS
 from tests.support.quality_records import PREVIOUS_RELEASE
 from tests.support.released_registries import DAYS, KINDS
+from tests.support.released_runs import narrow_forecaster
 from tests.support.releases import GOLDEN, read_records
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 RECORDS = read_records("registries.json")
+UPDATED = [kind for release, kind in RECORDS if release == PREVIOUS_RELEASE]
+# One kind for each type of column whose stored statistics the data checks read. All kinds are updated without Spark.
+ON_SPARK = UPDATED if GRID == "all" else ["classification", "lora", "named_image_model", "tagging", "recommendation"]
+
+
+class ReleasedLake(CheckedTables):
+    """A release's lake in memory. It lists the partitions that the release has learned as unchanged."""
+
+    def __init__(self, config, registry):
+        super().__init__(config, {day: pq.read_table(f"lake/day={day}") for day in range(DAYS)})
+        self.learned = registry.read_manifest(registry.get_production_version())
+
+    def list_partitions(self, until):
+        partitions = {str(day): Partition(str(day), "new") for day in self}
+        partitions |= {partition.value: partition for partition in self.learned.partitions}
+        return replace(self.learned, partitions=tuple(partitions.values()), until=until)
+
+    def check_data_quality(self, rows, window, reference_statistics):
+        checks = CheckedTables if window.is_adaptive else Tables  # the real checks in memory need a label
+        return checks.check_data_quality(self, rows, window, reference_statistics)
 
 
 @pytest.fixture
@@ -39,8 +66,7 @@ def restore(tmp_path, monkeypatch):
 
 def test_every_task_has_a_kind_and_every_kind_its_registry():
     assert KINDS.keys() >= BUILT_IN
-    recorded = {kind for release, kind in RECORDS if release == PREVIOUS_RELEASE}
-    assert recorded == KINDS.keys() - UNRELEASED_PROGRAMS.keys()
+    assert {*UPDATED} == KINDS.keys() - UNRELEASED_PROGRAMS.keys()
 
 
 @pytest.mark.parametrize(("release", "kind"), RECORDS)
@@ -52,10 +78,21 @@ def test_the_model_and_its_settings_are_unchanged(release, kind, restore):
     assert restore_config(config, production, ())[1] == []
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("kind", [kind for release, kind in RECORDS if release == PREVIOUS_RELEASE])
+@pytest.mark.parametrize("kind", ON_SPARK)
 def test_the_next_run_updates_the_model(kind, restore, spark):
     registry = restore(PREVIOUS_RELEASE, kind)
-    record = released_registries.retrain(kind, DAYS - 1, spark).record
+    assert_is_update(released_registries.retrain(kind, DAYS - 1, spark).record, registry)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", UPDATED)
+def test_the_next_run_updates_the_model_without_spark(kind, restore):
+    registry = restore(PREVIOUS_RELEASE, kind)
+    config = use_registered_base(released_registries.configure(kind))
+    with narrow_forecaster():
+        assert_is_update(run_night(config, registry, ReleasedLake(config, registry), DAYS - 1).record, registry)
+
+
+def assert_is_update(record, registry):
     assert registry.version(record["version"]).parent == "000001"
     assert record.get("training", {}).get("refit") is None
