@@ -219,7 +219,7 @@ def test_retraining_compares_versions_by_the_primary_metric(task, tmp_path):
 
 def test_spark_scoring_paths_agree(name, model, spark):
     rows = make_rows(name, 20, seed=1)
-    df = spark.createDataFrame(rows.select(["x", "z"]).to_pylist()).coalesce(1)
+    df = spark.createDataFrame(rows.select(["x", "z"])).coalesce(1)
     scored = model.transform(df, output_types="plain").withColumn("sql", model.predict_udf()("x", "z")).collect()
     expected = COLUMNS[name](model.predict(rows))
     for column in ("prediction", "sql"):
@@ -232,7 +232,7 @@ def test_spark_scoring_paths_agree(name, model, spark):
 
 def test_a_custom_task_on_spark_in_an_estimator_and_in_retraining(spark, tmp_path):
     rows = make_rows("rating")
-    df = spark.createDataFrame(rows.to_pylist())
+    df = spark.createDataFrame(rows)
     params = {"featuresCol": ["x", "z"], "labelCol": "y", "data": {"task": "rating"}, "maxIter": 2, "network": "mlp"}
     fitted = NeuralNetworkRegressor(**params).fit(df)
     assert nn.unwrap_loss(fitted.trained.model.loss) == nn.Huber()
@@ -539,7 +539,7 @@ def test_retraining_predicts_the_holdout_from_whole_histories(history_task, hist
 
 
 def test_histories_on_spark_give_the_local_results(history_task, histories, history_model, spark):
-    df = spark.createDataFrame(histories.to_pylist())
+    df = spark.createDataFrame(histories)
     model = fit_histories(history_task, df)
     np.testing.assert_allclose(model.params, history_model.params, atol=1e-4)
     expected = apply_model(history_task, model, histories)
@@ -675,10 +675,9 @@ def test_a_denoiser_on_the_command_line(denoising, tmp_path):
 
 def test_a_denoiser_on_spark_gives_the_local_results(denoising, denoiser, spark):
     rows = make_mixed_rows()
-    df = spark.createDataFrame(rows.to_pylist(), "x double, z double, side string, when timestamp_ntz, y boolean")
-    model = fit_denoiser(denoising, df.coalesce(1))
+    df = spark.createDataFrame(rows, "x double, z double, side string, when timestamp_ntz, y boolean").coalesce(1)
+    model = fit_denoiser(denoising, df)
     np.testing.assert_allclose(model.params, denoiser.params, atol=1e-4)
-    df = df.coalesce(1)
     if denoising == "anomaly":
         scored = model.transform(df, attributions="why").withColumn("sql", model.predict_udf("flag")(*MIXED)).toPandas()
         np.testing.assert_allclose(scored["prediction"], model.predict(rows), rtol=1e-4)
