@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -38,9 +40,9 @@ LAYERS = [nn.Dense(64), nn.BatchNorm(), nn.ReLU(), nn.Dense(64), nn.ReLU(), nn.D
 BOTH = pytest.mark.parametrize("kind", [ModelAveraging, Gossip])
 
 
-def fit(strategy, workers=4, net=MLP, spec=SPEC, training=None, **options):
+def fit(strategy, workers=4, net=MLP, spec=SPEC, training=None, rows=ROWS, **options):
     training = {"dashboard": False} | (training or {})
-    return sparkdl.fit(ROWS, net, spec, strategy=strategy, workers=workers, training=training, **options)
+    return sparkdl.fit(rows, net, spec, strategy=strategy, workers=workers, training=training, **options)
 
 
 class Planned(Exception):
@@ -137,9 +139,13 @@ def test_the_batch_grows_with_the_hosts_if_they_are_the_replicas():
     assert [plan(each, backend=TwoHosts()).local_steps.batch_factor for each in strategies] == [2, 4, 4]
 
 
+@pytest.fixture(scope="module")
+def exact():
+    return fit(AllReduce(), 1)
+
+
 @BOTH
-def test_the_defaults_reach_the_loss_of_allreduce_with_a_fraction_of_its_bytes(kind, sent):
-    exact = fit(AllReduce(), 1)
+def test_the_defaults_reach_the_loss_of_allreduce_with_a_fraction_of_its_bytes(kind, exact, sent):
     fit(AllReduce(), training={"epochs": 1})
     exact_bytes = sum(sent) * len(exact.history)
     sent.clear()
@@ -152,13 +158,14 @@ def test_the_defaults_reach_the_loss_of_allreduce_with_a_fraction_of_its_bytes(k
 
 @BOTH
 def test_resuming_is_bitwise_and_keeps_the_batch_on_other_workers(kind, tmp_path):
-    whole = fit(kind(), 2)
-    for folder in ("same", "other"):
-        assert fit(kind(), 2, checkpoints=tmp_path / folder, callbacks=[StopAt(23)]).stop_reason
-    assert np.array_equal(fit(kind(), 2, checkpoints=tmp_path / "same").params, whole.params)
-    batch_size, epochs, lr = describe(plan(kind(), 2))
-    assert describe(plan(kind(), 4, checkpoints=tmp_path / "other")) == (batch_size, epochs, lr)
-    assert describe(plan(kind(), 2, checkpoints=tmp_path / "same", training={"epochs": 50})) == (batch_size, 50, lr)
+    train, prepare = (partial(function, kind(), rows=ROWS[:520]) for function in (fit, plan))
+    whole = train(2)
+    assert train(2, checkpoints=tmp_path / "same", callbacks=[StopAt(23)]).stop_reason
+    shutil.copytree(tmp_path / "same", tmp_path / "other")
+    assert np.array_equal(train(2, checkpoints=tmp_path / "same").params, whole.params)
+    batch_size, epochs, lr = describe(prepare(2))
+    assert describe(prepare(4, checkpoints=tmp_path / "other")) == (batch_size, epochs, lr) != describe(prepare(4))
+    assert describe(prepare(2, checkpoints=tmp_path / "same", training={"epochs": 50})) == (batch_size, 50, lr)
 
 
 class TwoSlots(LocalBackend):
