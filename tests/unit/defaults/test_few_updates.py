@@ -179,9 +179,10 @@ def tagger():
     return fit()
 
 
+# The tagger and the language model divide the four job types, so that each has a synchronous and a relaxed one.
 @pytest.mark.long
-@pytest.mark.parametrize("strategy", ["tree_aggregate", AllReduce(algorithm="ring"), "model_averaging", "gossip"])
-def test_each_job_type_learns_with_few_updates(strategy, tagger):
+@pytest.mark.parametrize("strategy", ["tree_aggregate", "gossip"])
+def test_a_tagger_learns_with_few_updates(strategy, tagger):
     model = fit(strategy=strategy, workers=4)
     assert model.settings["optimizer.name"].value == "muon"
     assert model.updates == tagger.updates == 76
@@ -189,8 +190,8 @@ def test_each_job_type_learns_with_few_updates(strategy, tagger):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("strategy", ["tree_aggregate", AllReduce(algorithm="ring"), "model_averaging", "gossip"])
-def test_each_job_type_trains_a_language_model_with_few_updates(strategy):
+@pytest.mark.parametrize("strategy", [AllReduce(algorithm="ring"), "model_averaging"])
+def test_a_language_model_learns_with_few_updates(strategy):
     spec = {"features": ["prompt"], "label": "y", "valid_fraction": 0.0}
     model = sparkdl.fit(make_answers(4096, 0), LLAMA, spec, strategy=strategy, workers=4)
     assert model.settings["optimizer.name"].value == "muon"
@@ -210,8 +211,12 @@ def test_an_image_transformer_learns_with_few_updates(tmp_path):
 
 @pytest.mark.long
 def test_stored_weights_take_small_updates(tagger, tmp_path):
+    class StopAtOnce(sparkdl.Callback):
+        def step_end(self, run, logs):
+            run.stop("the settings are known")
+
     tagger.save(tmp_path / "model")
-    model = fit(weights=tmp_path / "model")
+    model = fit(weights=tmp_path / "model", callbacks=StopAtOnce())
     assert (model.settings["optimizer.name"].value, model.settings["training.batch_size"].value) == ("adamw", 16)
 
 
