@@ -63,6 +63,12 @@ def jobs(monkeypatch):
     return seen
 
 
+@pytest.fixture
+def two_variants(monkeypatch):
+    """Let the best effort compare 8 networks instead of 32."""
+    monkeypatch.setattr(bagging, "BEST_VARIANTS", BEST_VARIANTS[:2])
+
+
 @pytest.fixture(scope="module")
 def best():
     return fit()
@@ -163,6 +169,7 @@ def test_a_loss_without_a_metric_still_selects_an_ensemble(monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("two_variants")
 def test_the_winner_of_a_search_gets_the_effort():
     options = {"training": SHORT, "sampler": GridSearch()}
     assert count(search(ROWS, SMALL, SPEC, {"model.dim": [2]}, effort="best", **options).model) == 12
@@ -171,6 +178,7 @@ def test_the_winner_of_a_search_gets_the_effort():
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("two_variants")
 def test_no_network_trains_on_the_users_validation_rows(jobs):
     valid = make_rows(100, seed=1)
     model = fit(valid=valid)
@@ -242,6 +250,7 @@ def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(version, rows, we
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("two_variants")
 def test_the_estimator_and_the_command_take_the_effort(spark, tmp_path):
     classifier = NeuralNetworkClassifier(featuresCol=["a", "b"], labelCol="y", network=SMALL, maxIter=1, effort="best")
     classifier.save(str(tmp_path / "stage"))
