@@ -31,6 +31,8 @@ task = "regression"
 [model]
 name = "tabular"
 bags = 1
+hidden = 32
+members = 2
 [training]
 workers = 1
 [lake]
