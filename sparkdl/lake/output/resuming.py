@@ -27,7 +27,7 @@ from sparkdl.data.names import select_sources
 from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.location import escape_glob, locate, to_url
-from sparkdl.data.spark.parallelism import TASK_OPERATIONS, read_default_parallelism
+from sparkdl.data.spark.parallelism import TASK_OPERATIONS, count_slots
 from sparkdl.data.spark.scoring_tasks import TASK_S, weigh_rows
 from sparkdl.data.spark.tables import describe_table
 from sparkdl.data.tables.opening import open_storage_from_options
@@ -165,7 +165,7 @@ def _count_tasks(rows: DataFrame, cost: RowCost) -> int:
     count, chars = rows.agg(F.count("*"), F.sum(weigh_rows(cost.rename(sources)))).collect()[0]
     if count < MIN_ROWS:
         return 0
-    slots = read_default_parallelism(rows.sparkSession)
+    slots = count_slots(rows.sparkSession)
     seconds = cost.estimate_operations(count, chars) / TASK_OPERATIONS
     wanted: float = min(max(LEAST_PARTS * slots, seconds / TASK_S), count / PART_ROWS, MAX_TASKS)
     return slots * max(1, round(wanted / slots))
