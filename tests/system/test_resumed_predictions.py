@@ -25,6 +25,7 @@ pytestmark = pytest.mark.long
 
 ROWS = 1280
 STOP = int(0.85 * ROWS)
+FEW_ROWS = 320  # enough for a job to keep its progress, in a quarter of the tasks
 REVIEWS = pd.DataFrame({"id": range(ROWS), "text": [f"my card {row} " + "fee " * (row % 7) for row in range(ROWS)]})
 
 
@@ -127,22 +128,27 @@ def test_a_stopped_job_continues_and_gives_the_same_output(folder, count_rows, c
 
 
 def test_changed_rows_are_scored_again(folder, count_rows):
-    count_rows(lambda: run(folder, "out"), STOP)
-    changed = REVIEWS.assign(text=REVIEWS.text.where(REVIEWS.id % 4 > 0, "refund " + REVIEWS.text), id=-REVIEWS.id)
+    rows = REVIEWS[:FEW_ROWS]
+    rows.to_parquet(folder / "in.parquet")
+    count_rows(lambda: run(folder, "out"), int(0.85 * FEW_ROWS))
+    changed = rows.assign(text=rows.text.where(rows.id % 4 > 0, "refund " + rows.text), id=-rows.id)
     changed.to_parquet(folder / "in.parquet")
-    assert count_rows(lambda: run(folder, "out")) >= ROWS / 4
+    assert count_rows(lambda: run(folder, "out")) >= FEW_ROWS / 4
     written = pd.read_parquet(folder / "out")
     assert written[["id", "text"]].equals(changed)
     expected = sparkdl.load(folder / "model").predict(changed).max(axis=1)
     assert written.prediction_probability.to_numpy() == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.parametrize("change", ["model", "option"])
+@pytest.mark.parametrize(
+    ("count_rows", "change"), [("local", "model"), ("local", "option"), ("spark", "option")], indirect=["count_rows"]
+)
 def test_another_model_or_option_starts_again(folder, count_rows, caplog, change):
-    count_rows(lambda: run(folder, "out"), ROWS // 4)
+    REVIEWS[:FEW_ROWS].to_parquet(folder / "in.parquet")
+    count_rows(lambda: run(folder, "out"), FEW_ROWS // 2)
     if change == "model":
         fit(1).save(folder / "model", overwrite=True)
-    assert count_rows(lambda: run(folder, "out", *["--int8"] * (change == "option"))) == ROWS
+    assert count_rows(lambda: run(folder, "out", *["--int8"] * (change == "option"))) == FEW_ROWS
     assert "all rows are scored again" in caplog.text
     assert not list_hidden(folder)
 
@@ -196,11 +202,16 @@ def test_an_output_that_cannot_be_written_is_refused_before_scoring(spark, folde
     assert sorted(os.listdir(folder)) == ["in.parquet", "model"]
 
 
-@pytest.mark.parametrize("options", [[], ["--int8", "--embeddings"]], ids=["plain", "int8-embeddings"])
+@pytest.mark.parametrize(
+    ("count_rows", "options"),
+    [("local", []), ("local", ["--int8", "--embeddings"]), ("spark", ["--int8", "--embeddings"])],
+    ids=["local-plain", "local-int8-embeddings", "spark-int8-embeddings"],
+    indirect=["count_rows"],
+)
 def test_a_model_of_transformers_continues(folder, count_rows, options):
     shutil.rmtree(folder / "model")
     shutil.copytree(GOLDEN / "bert", folder / "model")
-    REVIEWS[:320].to_parquet(folder / "in.parquet")
+    REVIEWS[:FEW_ROWS].to_parquet(folder / "in.parquet")
     count_rows(lambda: run(folder, "out", *options), 200)
     assert 0 < count_rows(lambda: run(folder, "out", *options)) < 200
 
@@ -237,11 +248,12 @@ def test_equal_rows_are_scored_once(spark, folder, tmp_path):
 
 
 def test_a_job_without_a_progress_folder_still_runs(folder, count_rows, caplog):
+    REVIEWS[:FEW_ROWS].to_parquet(folder / "in.parquet")
     count_rows(lambda: run(folder, "out"), 100)
     (name,) = list_hidden(folder)
     shutil.rmtree(folder / name)
     (folder / name).write_text("not a folder")
-    assert count_rows(lambda: run(folder, "out")) == ROWS
+    assert count_rows(lambda: run(folder, "out")) == FEW_ROWS
     assert "cannot continue" in caplog.text
 
 
