@@ -224,3 +224,13 @@ def test_a_changed_setting_is_applied_or_refused_before_the_weights_are_read(nam
         if x is not None:
             encoder = replace(encoder, processor=replace(encoder.processor, max_length=x.shape[1]))
         np.testing.assert_allclose(run_encoder(encoder, x, texts=TEXTS)[0], expected.detach(), atol=1e-4, err_msg=key)
+
+
+def test_smollm3_derives_its_rotating_blocks_from_the_interval(tmp_path):
+    """transformers always writes the list of blocks, so the other tests never reach this formula."""
+    write_family(ROWS["smollm3"], tmp_path, CLASSES["answers"])
+    listed = load_encoder(tmp_path, "answers").net
+    config = json.loads((tmp_path / "config.json").read_text())
+    del config["no_rope_layers"]
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert load_encoder(tmp_path, "answers").net == listed
