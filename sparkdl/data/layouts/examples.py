@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
@@ -14,7 +14,7 @@ from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import matching
 from sparkdl.data.layouts.contents import IMAGES, OWN_COLUMNS, TEXTS, is_litter
 from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match
-from sparkdl.data.layouts.words import find_only_sibling, names_masks, remove_roles
+from sparkdl.data.layouts.words import find_only_sibling, is_jpeg, names_masks, remove_roles
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.storage.files import Files
@@ -75,12 +75,16 @@ def list_examples(
     found = match.labels if match else {}
     has_masks = match is not None and match.label == MASK
     masks = set(found.values()) if has_masks else listing.masks
+    if match and match.label == LABEL and (look_alikes := _review_look_alikes(listing, found, info)):
+        masks = masks | look_alikes
+        found = {path: name for path, name in found.items() if path not in masks}
     paths = [path for path in listing.examples if path in found or not (labels or path in masks)]
     if has_masks:
         start = len(matching.find_wrapper(listing.examples))
         paths = [path for path in paths if path in found or not names_masks(path[start:])]
     elif masks:
-        log.warning("skipping %d segmentation mask(s) in %s, such as %s", len(masks), listing, min(masks))
+        advice = 'To predict them, pass label="mask". To classify them, pass a table of paths and labels'
+        log.warning("skipping %d segmentation mask(s) in %s, such as %s. %s", len(masks), listing, min(masks), advice)
     rows = {path: found.get(path) for path in paths}
     report_skipped(listing, match if labels else None, set(listing.paths) - rows.keys() - masks)
     if labels and match and (merged := matching.find_merged_folders(match)):
@@ -95,6 +99,26 @@ def list_examples(
         log.warning('the folders of %s are read as classes. If %s is a mask, name the label "mask"', listing, mask)
     feature, label = _name_columns(listing.contents, has_masks, spec, info)
     return Examples(listing.root, rows, feature, label if found else None, has_masks)
+
+
+def _review_look_alikes(listing: Listing, labels: Mapping[str, str], info: DataInfo | None) -> set[str]:
+    """Warn a new model of examples that may be masks. Return those whose class a trained model lacks, to skip them."""
+    look_alikes = listing.masks_and_look_alikes[1]
+    if info is not None:
+        classes = set(map(str, info.classes))
+        has_classes = not classes.isdisjoint(labels.values())
+        return {path for path in look_alikes if has_classes and labels.get(path) not in classes}
+    photos = {posixpath.splitext(path)[0] for path in labels if is_jpeg(path)}
+    twins = {path for path in labels if not is_jpeg(path) and posixpath.splitext(path)[0] in photos}
+    if doubtful := twins or look_alikes:
+        log.warning(
+            "%d image(s) in %s, such as %s, resemble masks, but are read as examples of a class. Name each mask after "
+            'its photo, as 1_mask.png beside 1.jpg. Then label="label" skips the masks, and label="mask" predicts them',
+            len(doubtful),
+            listing,
+            min(doubtful),
+        )
+    return set()
 
 
 def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing, Match] | None:

@@ -64,9 +64,14 @@ class Listing:
         """The paths of the files that have the dominant file type, `contents`."""
         return list(filter(FILE_NAMES[self.contents].fullmatch, self.paths))
 
-    @cached_property
+    @property
     def masks(self) -> set[str]:
         """The paths of the segmentation masks, which must not become examples of a class."""
+        return self.masks_and_look_alikes[0]
+
+    @cached_property
+    def masks_and_look_alikes(self) -> tuple[set[str], set[str]]:
+        """The paths of the masks, and those of the images that only resemble masks."""
         images = self.examples if self.contents == IMAGES else []
         return find_masks(images, lambda path: self.read_image(f"{self.root}/{path}"))
 
