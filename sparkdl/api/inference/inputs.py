@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import Categories, Chat, DataInfo, Text
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.in_memory import is_vector
+from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import get_members, match_row
 from sparkdl.data.schema import require_columns_exactly_once
@@ -36,8 +38,14 @@ if TYPE_CHECKING:
     Dataset: TypeAlias = LocalData | DataFrame | RDD[Any] | tuple[Any, Any]
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
+log = logging.getLogger(__name__)
+
 PATH = re.compile(r"[/\\*]|\.\w+$")  # a folder, a pattern or an extension
 MIN_SENTENCE_WORDS = 4  # from which a string is a text, even with such signs
+FILE_ENDINGS = "|".join([*EXTENSIONS, *COMPRESSIONS, "txt|xls[xmb]?|ods|feather|arrow|pq|zip|xz"])
+DATA_FILE = re.compile(rf"(?i).*\S\.({FILE_ENDINGS})")
+# A URL, an absolute or explicitly relative path, or one line that ends like a folder.
+CERTAIN_PATH = re.compile(r"\w+:[/\\]|[/~]|\.\.?[/\\]|.*\w[/\\]\*?\Z")
 
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
@@ -85,7 +93,11 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
 def is_one_text(x: Any, info: DataInfo) -> bool:
     """Return whether `x` is one text to score, as opposed to the path of a data file."""
     kind = info.spec.columns.get(info.spec.features[0])
-    if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or re.match(r"\w+:/|[/~]", x):
+    if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or CERTAIN_PATH.match(x):
+        return False
+    # A prompt may well end with the name of a file.
+    is_file = DATA_FILE.fullmatch(x) and (isinstance(kind, Text) or re.match(r"\S+[/\\]", x))
+    if is_file or os.path.isdir(os.path.dirname(x)):
         return False
     words = len(x.split())
     return words >= MIN_SENTENCE_WORDS or (not PATH.search(x) and (words > 1 or is_finished(info)))
@@ -102,8 +114,12 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     first = x[0] if isinstance(x, list | tuple) and x else None
     if len(kinds) == 2 and all(isinstance(kind, Text) for kind in kinds) and (is_pair(x) or is_pair(first)):
         pairs = [x] if is_pair(x) else x
+        if isinstance(x, list) and is_pair(x):
+            log.warning("two strings are read as one pair of %r and %r. Pass a list of pairs", *info.spec.features)
         if all(map(is_pair, pairs)):
             return pa.table({name: [pair[i] for pair in pairs] for i, name in enumerate(info.spec.features)})
+    if is_one_text(x, info) and (DATA_FILE.fullmatch(x) or re.fullmatch(r"[^?!,]*\w[/\\][^?!,]*\w", x)):
+        log.warning("no such path exists, so %.80r is read as a text. Pass texts in a list, and paths as a Path", x)
     if (
         is_one_text(x, info)
         or (isinstance(kinds[0], Chat) and is_message(first))
