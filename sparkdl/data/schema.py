@@ -6,7 +6,7 @@ import dataclasses
 import math
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -44,6 +44,9 @@ from sparkdl.errors import DataError
 
 UNTYPED_REMEDY = "Read the column as strings, so that leading zeros survive."
 SCALAR_LABELS = ("bool", "int", "float", "string")
+
+NUMBERED_COLUMN = re.compile(r"_c\d+")
+VALUE_AS_NAME = re.compile(r"-?\d[\d.]*|\S+( \S+){4,}")  # a number or a sentence
 
 
 @dataclass(frozen=True)
@@ -119,6 +122,19 @@ def _has_targets(spec: DataSpec) -> bool:
     return spec.label is not None or spec._target_maker is not None
 
 
+def advise_on_header(wanted: Collection[str], names: Collection[str], *, is_suspected: bool = False) -> str:
+    """Return the advice for missing columns if `names` may come from a CSV file without a header row, or else ""."""
+    if names and all(map(NUMBERED_COLUMN.fullmatch, names)):
+        return " These columns have no header. Train with these names, or add a header row: no option renames them."
+    if not (is_suspected or any(map(NUMBERED_COLUMN.fullmatch, wanted)) or any(map(VALUE_AS_NAME.fullmatch, names))):
+        return ""
+    return (
+        " If a CSV file has no header row, add one. Or set the reader option header to false, with --option "
+        'header=false or sparkdl.data.DataFiles(path, options={"header": False}), and train with the column names _c0, '
+        "_c1 and so on."
+    )
+
+
 def require_columns_exactly_once(wanted: Iterable[str], names: Sequence[str]) -> None:
     """Raise DataError unless each `wanted` column occurs exactly once in `names`."""
     counts = Counter(names)
@@ -126,9 +142,7 @@ def require_columns_exactly_once(wanted: Iterable[str], names: Sequence[str]) ->
         if not counts[name]:
             visible = [other for other in names if not other.startswith("__sparkdl_")]
             hint = format_suggestion(name, visible, noun="columns")
-            if re.fullmatch(r"_c\d+", name):
-                hint += " Names of this form need the reader option header set to false."
-            raise DataError(f"column {name!r} is not in the data. {hint}")
+            raise DataError(f"column {name!r} is not in the data. {hint}{advise_on_header([name], visible)}")
         if counts[name] > 1:
             raise DataError(f"{counts[name]} columns are called {name!r}. Rename or drop all but one.")
 

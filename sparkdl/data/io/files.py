@@ -46,7 +46,7 @@ from sparkdl.data.names import (
     select_sources,
     unify_spellings,
 )
-from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.schema import advise_on_header, require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tables import opening
 from sparkdl.data.tables.options import check_unknown_options
@@ -144,8 +144,8 @@ class FileDataset:
             require_columns_exactly_once([name for name in names if name not in found], self.all_names)
         except DataError as error:
             no_header = self.choices.detected.get("format") == "csv" and set(names).isdisjoint(self.all_names)
-            hint = " If the file has no header row, set the reader option header to false." if no_header else ""
-            raise DataError(f"{redact(os.fspath(path))}: {error}{hint}") from None
+            hint = advise_on_header(names, self.all_names, is_suspected=no_header)
+            raise DataError(f"{redact(os.fspath(path))}: {str(error).removesuffix(hint)}{hint}") from None
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
