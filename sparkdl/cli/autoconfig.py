@@ -8,13 +8,12 @@ from typing import TYPE_CHECKING
 from sparkdl.api.autoconfig import inference
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.label_detection import name_tag_column
+from sparkdl.api.autoconfig.label_detection import request_tags
 from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import FileDataset, open_file_dataset
-from sparkdl.data.io.sentences import request_tags
 from sparkdl.data.spec import SEGMENTATION, TAGGING
 
 if TYPE_CHECKING:
@@ -77,7 +76,7 @@ def open_training_data(
     """Open `data.train` with all its columns."""
     path = data.train or ""
     labels = data.spec.label_columns
-    tags = given and request_tags(given.features, name_tag_column(data.spec, given))
+    tags = given and request_tags(data.spec, given)
     if spark is None:
         return open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels, _tags=tags)
     from sparkdl.data.spark.files import read_files

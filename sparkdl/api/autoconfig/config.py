@@ -68,6 +68,18 @@ class InferredConfig:
         task = {} if self.task is None or self.network in NETWORK_TASKS else {"task": self.task}
         return {"features": list(self.features), **task, **self.options}
 
+    def format_overrides(self, *, is_folder: bool) -> str:
+        """Return a line of output that names the settings which choose or refuse each inferred reading."""
+        kinds = {kind["kind"] for kind in self.features.values()}
+        settings = ["task", "features", "exclude", "the network", "data.columns (kinds)"]
+        if kinds & {"number", "category", "time"}:
+            settings.append("data.ambiguous (codes)")
+        if kinds & {"array", "pixels", "categories", "sparse_vector"}:
+            settings.append("data.shape, data.standardize or data.mean and data.std (arrays)")
+        if is_folder:
+            settings.append("label or data.format (layout), valid or data.valid_fraction (splits)")
+        return f"to choose otherwise, set: {', '.join(settings)}"
+
     def to_dict(self) -> dict[str, Any]:
         """Return the inferred configuration as a dict of sections, with credentials masked."""
         data = self.data

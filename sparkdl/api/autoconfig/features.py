@@ -27,6 +27,9 @@ Kinds = dict[str, dict[str, Any]]
 UNNAMED = re.compile(r"_c\d+|__index_level_\d+__")
 FIRST_TEXT = re.compile("(?i)(query|question|premise|anchor|claim|search_term)(_?text)?|q_?text")
 PAIR_NAME = re.compile(rf"{FIRST_TEXT.pattern}|hypothesis|passage|(sentence|text|question)_?[12ab]")
+CATEGORY_NAME = re.compile("(?i)(question|claim|anchor)(_?text)?|q_?text")  # also of a survey's items or a claim's type
+SECOND_TEXT = re.compile("(?i)(passage|context|paragraph|doc(ument)?|evidence|sentence|candidate|positive)(_?text)?")
+MAX_CATEGORIES = 20
 UNSUPPORTED_COLUMNS = {  # beside chats
     **dict.fromkeys(("label", "kto_tag"), "preference labels are not supported, so every answer is learned"),
     **dict.fromkeys(("image", "images", "audios", "videos"), "images, audio and video are not supported"),
@@ -222,6 +225,9 @@ def _find_texts(columns: Sequence[ColumnProfile], given: Selection) -> list[str]
     # A query repeats for each of its candidates.
     repeated = [column.name for column in short if column.name not in found and column.longest_text > 1]
     partners = [name for name in repeated if PAIR_NAME.fullmatch(name)]
+    if not any(map(SECOND_TEXT.fullmatch, found)) and len(given.resumed_features) != 2:
+        categories = [c.name for c in short if CATEGORY_NAME.fullmatch(c.name) and c.distinct_values <= MAX_CATEGORIES]
+        partners = [name for name in partners if name not in categories or _reads_pairs(given)]
     partners = partners or [c.name for c in short if c.name in repeated and c.longest_text > 2 and _reads_pairs(given)]
     if len(found) == len(partners) == 1 and len(given.resumed_features) != 1:
         found += partners

@@ -129,4 +129,6 @@ def _infer_task(rows: Any, sample: pa.Table, spec: DataSpec, given: Selection) -
     if is_list(dtype):
         return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
     count = None if given.trusts_guesses else partial(count_rows, rows)
-    return infer_task(spec, dtype, iterate_distinct_labels(rows, spec.label_columns), given.task, count_rows=count)
+    # An earlier release may have read prices as classes.
+    family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
+    return infer_task(spec, dtype, iterate_distinct_labels(rows, spec.label_columns), family, count_rows=count)

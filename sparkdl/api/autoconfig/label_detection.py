@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.files import find_file_content
 from sparkdl.api.autoconfig.lists import profile_lists
-from sparkdl.api.autoconfig.look_alikes import are_attributes, have_word_order
+from sparkdl.api.autoconfig.look_alikes import are_attributes, are_numbered_tags
 from sparkdl.api.autoconfig.opening import open_rows
 from sparkdl.api.autoconfig.sampling import read_sample
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
@@ -35,6 +35,7 @@ from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_binary_type, 
 from sparkdl.data.io.files import find_format
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.options import TEXT_FORMATS
+from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
 from sparkdl.data.names import match_batch
@@ -81,10 +82,11 @@ def detect_task(
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
 
 
-def name_tag_column(spec: DataSpec, given: Selection) -> str | None:
-    """Return the label column if the rows of a one-word-per-line file may be grouped into sentences, or else None."""
-    is_open = len(given.features) < 2 and not given.has_row_labels and _may_tag(spec, given)
-    return spec.label_name if is_open else None
+def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
+    """Return the columns by which a one-word-per-line file may be read as sentences, or None to read it as a table."""
+    if len(given.features) > 1 or given.has_row_labels or not _may_tag(spec, given):
+        return None
+    return TagRequest(next(iter(given.features), None), spec.label_name, TAGGING in (given.task, given.resumed_task))
 
 
 def add_detected_task(
@@ -95,10 +97,11 @@ def add_detected_task(
     given = given.keep_to_version(spec)
     is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
     # The outputs of the user's own network decide its task.
-    if not (is_open and network and data is not None and name_tag_column(spec, given) and takes_classes(loss)):
+    if not (is_open and network and data is not None and request_tags(spec, given) and takes_classes(loss)):
         return spec
-    sample = _read_texts_and_labels(data, spec, given)
-    if sample is None or given.keep_to(read_resumed_settings(plan)).reads_label_lists:
+    resumed = given.keep_to(read_resumed_settings(plan))
+    sample = None if resumed.reads_label_lists else _read_texts_and_labels(data, spec, resumed)
+    if sample is None:
         return spec
     given = given._replace(task=None if loss is None else "classification")
     task = detect_task(sample, spec, spec.features, given, has_images=False).task
@@ -115,7 +118,7 @@ def _read_texts_and_labels(data: Any, spec: DataSpec, given: Selection) -> pa.Ta
     if is_number(label) and given.network == DEFAULT:
         return None
     with suppress(DataError):  # reported when the rows are read
-        rows = open_rows(data, spec, spec.features, (), spec.label_name).rows
+        rows = open_rows(data, spec, spec.features, (), request_tags(spec, given)).rows
         if is_spark_frame(rows):
             from sparkdl.data.spark.columns import quote_column
 
@@ -198,7 +201,7 @@ def _find_tagged_lists(
     items = [[row or () for row in lists[name].to_pylist()] for name in aligned if _holds_items(name, lists[name])]
     if are_names:
         return None if any(are_attributes(each, tags) for each in items) else tagged
-    return tagged if any(map(have_word_order, items)) else None
+    return tagged if any(are_numbered_tags(each, tags) for each in items) else None
 
 
 def _holds_items(name: str, lists: pa.Array) -> bool:

@@ -40,14 +40,13 @@ SORTED_ROWS = 20  # that are checked together, so that a few unsorted rows spoil
 MIN_AGREEMENT = 0.9  # beyond chance, with which a recurring item has the same tag again in a lookup table
 MIN_CLASS_ROWS = 5  # per label, on average, from which a classifier can be learned
 MAX_ORDERED_CLASSES = 64  # all arrangements of four words
+MOST_ROWS = 0.9  # share of the rows from which a tag is a field of every row
+MAX_NUMBERED_TAGS = 20
 MAX_CODES = 200  # of different lengths
-MAX_PRICE_LIKE_CODES = 50  # that start with one of the TRADED_CURRENCIES
-# These letters are always a currency, and those of the next list usually are.
+MAX_PRICE_LIKE_CODES = 50
+# These letters are always a currency, and those of the next list are more often a word or an abbreviation.
 MAJOR_CURRENCIES = re.compile("USD|EUR|GBP|JPY|CHF|CAD|AUD|CNY|INR")
-TRADED_CURRENCIES = re.compile(
-    "AED|ARS|BDT|BGN|BRL|CLP|COP|CZK|DKK|EGP|HKD|HUF|IDR|ILS|ISK|KES|KRW|KWD|KZT|LKR|MXN|MYR|NGN|NOK|NZD|PHP|PKR|PLN|"
-    "QAR|RON|RSD|RUB|SAR|SEK|SGD|THB|TRY|TWD|UAH|VND|ZAR"
-)
+ABBREVIATIONS = re.compile("ALL|AMD|BSD|CHE|CHW|COU|CUP|CVE|MOP|SCR|SDG|SOS|SSP|STN|SVC|TOP|USN")
 MONEY = re.compile(r"\d[.,'\s]\d\d")  # cents or thousands
 ROUND_PRICE = re.compile(r"[059]$")
 
@@ -115,10 +114,11 @@ def _look_like_codes(labels: Collection[str]) -> bool:
         return False
     if 2 * sum(bool(MONEY.search(number)) for number in numbers) > len(numbers):
         return False
-    if not TRADED_CURRENCIES.fullmatch(unit):
-        return len(numbers) <= MAX_CODES or len(set(map(len, numbers))) == 1
     are_round = 2 * sum(bool(ROUND_PRICE.search(number)) for number in numbers) > len(numbers)
-    return len(numbers) <= MAX_PRICE_LIKE_CODES and not are_round
+    is_abbreviation = ABBREVIATIONS.fullmatch(unit) is not None
+    if len(numbers) <= MAX_PRICE_LIKE_CODES:
+        return is_abbreviation or not are_round
+    return is_abbreviation and not are_round and (len(numbers) <= MAX_CODES or len(set(map(len, numbers))) == 1)
 
 
 def _differ_by_order(labels: Collection[str]) -> bool:
@@ -151,25 +151,38 @@ def _split_words(labels: Collection[str]) -> set[tuple[str, ...]]:
 def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
     """Return whether each tag is a fixed attribute of its item, such as the department of a product in a basket.
 
-    Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences.
+    Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences. Nor are
+    the fields of a record, such as the street of an address: a set of tags says nothing by a tag that every row has.
     """
     rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
     counts = Counter(tag for _, names in rows for tag in names)
     in_scheme = sum(count for tag, count in counts.items() if ENTITY_TAG.fullmatch(tag))
     if 2 * in_scheme > counts.total() or not NOUN_TAGS.isdisjoint(map(str.lower, counts)):
         return False
-    are_grouped = _are_sorted(tags)
-    if have_word_order(items) and not are_grouped:
+    has_field = max(Counter(tag for _, names in rows for tag in set(names)).values()) > MOST_ROWS * len(rows)
+    if has_field or (have_word_order(items) and not _are_sorted(tags)):
         return False
+    # Tags that were sorted on their own no longer stand beside their items.
+    return _is_lookup(rows) or (len(counts) > 2 and all(sorted(names) == list(names) for _, names in rows))
+
+
+def are_numbered_tags(items: Rows, numbers: Rows) -> bool:
+    """Return whether integer lists of one length tag the items, as opposed to amounts such as their ratings."""
+    rows = dict.fromkeys(zip(map(tuple, items), map(tuple, numbers), strict=True))
+    are_few = len({*chain(*numbers)}) <= MAX_NUMBERED_TAGS
+    return have_word_order(items) or (are_few and _is_lookup(rows, MIN_RECURRENCES))
+
+
+def _is_lookup(rows: Collection[tuple[Sequence[Hashable], Sequence[Hashable]]], min_recurrences: int = 0) -> bool:
+    """Return whether an item that recurs in distinct rows of (items, tags) nearly always has the same tag."""
     seen = defaultdict(list)
-    for row, names in rows:
-        for item, tag in zip(row, names, strict=False):
+    for items, tags in rows:
+        for item, tag in zip(items, tags, strict=False):
             seen[item].append(tag)
     changes = [a != b for each in seen.values() for a, b in pairwise(each)]
+    counts = Counter(tag for _, tags in rows for tag in tags)
     chance = 1 - sum(count**2 for count in counts.values()) / counts.total() ** 2
-    is_lookup = sum(changes) <= (1 - MIN_AGREEMENT) * chance * len(changes)
-    # Tags that were sorted on their own no longer stand beside their items.
-    return is_lookup or (len(counts) > 2 and all(sorted(names) == list(names) for _, names in rows))
+    return len(changes) >= min_recurrences and sum(changes) <= (1 - MIN_AGREEMENT) * chance * len(changes)
 
 
 def have_word_order(rows: Rows) -> bool:

@@ -15,7 +15,7 @@ from sparkdl.data import DataFiles, DataSpec
 from sparkdl.data.conventions.word_rows import list_sentence_names
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
-from sparkdl.data.io.sentences import request_tags
+from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.layouts.folders import FolderContents, describe_folder
 from sparkdl.errors import DataError
 
@@ -42,17 +42,15 @@ class OpenedRows(NamedTuple):
 
 
 def open_rows(
-    data: Any, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: str | None = None
+    data: Any, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: TagRequest | None = None
 ) -> OpenedRows:
     """Open a path, a frame, an RDD or arrays. `draft` is a provisional spec with the column names.
 
-    `tags` names the label column if that may hold word tags. A file with one word per line is then read as sentences.
+    `tags` is given if the label may hold word tags. A file with one word per line is then read as sentences.
     """
     labels = draft.label_columns
     if isinstance(data, str | os.PathLike):
-        files = open_file_dataset(
-            data, expected_columns=labels, text_columns=draft.text, _tags=request_tags(features, tags)
-        )
+        files = open_file_dataset(data, expected_columns=labels, text_columns=draft.text, _tags=tags)
         return OpenedRows(data, files, features, FIT_ON_PATH, os.fspath(data))
     door = FIT_ON_MATRIX if is_array_pair(data) else FIT_ON_FRAME
     if is_rdd(data) and not features:

@@ -78,6 +78,7 @@ class ColumnProfile:
         is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
         spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.
+        distinct_values: The number of distinct integers, strings or times in the sample.
     """
 
     name: str
@@ -95,6 +96,7 @@ class ColumnProfile:
     is_saved_index: bool = False
     may_hold_codes: bool = False
     spells_chats: bool = False
+    distinct_values: int = 0
 
     @property
     def is_row_id(self) -> bool:
@@ -128,13 +130,15 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         )
     kind = _find_kind(name, sample)
     is_discrete = _is_discrete(dtype) and kind != "text"
-    is_distinct = _is_discrete(dtype) and len(values.unique()) == len(values)
+    distinct_values = len(values.unique()) if _is_discrete(dtype) else 0
+    is_distinct = _is_discrete(dtype) and distinct_values == len(values)
     return ColumnProfile(
         name,
         dtype,
         find_file_content(name, values, path) or ("values" if kind else "other"),
         kind,
         longest_text=_count_most_words(values) if is_text(dtype) else 0,
+        distinct_values=distinct_values,
         is_distinct=is_distinct,
         is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
         counts_rows=is_distinct and pa.types.is_integer(dtype) and _resemble_row_numbers(values),

@@ -43,6 +43,7 @@ class Selection(NamedTuple):
         trusts_guesses: Whether the checks in `look_alikes` are skipped, as in runs of release 0.7.0.
         has_row_labels: Whether the user has named the task "classification", so that each label string is one class.
         resumed_features: The features of the checkpoint to resume, in their order.
+        resumed_task: The task of that checkpoint if it names one, or else "classification" if it has the default loss.
     """
 
     features: Sequence[str] = ()
@@ -62,6 +63,7 @@ class Selection(NamedTuple):
     trusts_guesses: bool = False
     has_row_labels: bool = False
     resumed_features: Sequence[str] = ()
+    resumed_task: str | None = None
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""
@@ -78,12 +80,14 @@ class Selection(NamedTuple):
         """Return a copy that infers as the release did that wrote a checkpoint, given the checkpoint's settings."""
         revision = get_revision(checkpoint)
         features = checkpoint.get("data.features") if revision < 2 else None
+        has_classes = "loss" in checkpoint and checkpoint["loss"] is None
         return self._replace(
             earlier_features=features,
             reads_contents=self.reads_contents and revision >= 3,
             trusts_guesses=self.trusts_guesses or revision == 3,
             reads_label_lists=self.reads_label_lists or bool(checkpoint and not checkpoint.get("data.task")),
             resumed_features=checkpoint.get("data.features") or (),
+            resumed_task=checkpoint.get("data.task") or ("classification" if has_classes else None),
         )
 
     def keep_to_version(self, spec: DataSpec) -> Selection:

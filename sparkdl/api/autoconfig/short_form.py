@@ -14,7 +14,7 @@ from sparkdl._text import format_names, match_name
 from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
 from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.label_detection import name_tag_column
+from sparkdl.api.autoconfig.label_detection import request_tags
 from sparkdl.api.autoconfig.opening import open_folder, open_rows, select_split
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, OWN_TASK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
@@ -32,6 +32,7 @@ from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
+from sparkdl.data.schema import advise_on_header
 from sparkdl.data.spec import REPLACED_TASKS, TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
@@ -253,11 +254,12 @@ def _infer_call(
     may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
     if may_be_module or takes_values(resolve_component("loss", loss)):
         given = given._replace(reads_label_lists=True)
-    opened = open_rows(data, draft, features, given.exclude, name_tag_column(draft, given))
+    opened = open_rows(data, draft, features, given.exclude, request_tags(draft, given))
     if lacks_label(draft):
+        names = opened.rows.schema.names
         raise ConfigError(
             f"fit needs the column to predict; got no label. Pass label=..., with one of "
-            f"{format_names(opened.rows.schema.names)}."
+            f"{format_names(names)}.{advise_on_header((), names) if opened.path else ''}"
         )
     given = given._replace(features=opened.features)
     with supervise(opened.rows):
@@ -275,7 +277,8 @@ def _infer_call(
         hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,
         keeps_recipe=_has_recipe(network or inferred.network),
     )
-    return _explain(call, INFERRED, options, net, loss, inferred.skipped)
+    call = _explain(call, INFERRED, options, net, loss, inferred.skipped)
+    return call._replace(choices=[*call.choices, inferred.format_overrides(is_folder=bool(implied))])
 
 
 def _has_recipe(network: str | None) -> bool:

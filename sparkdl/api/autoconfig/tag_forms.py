@@ -88,10 +88,10 @@ def find_word_column(sample: pa.Table, label: str, names: Sequence[str], given: 
     single = [name for name in values if are_words(values[name])]
     words = max(single, key=lambda name: len(set(values[name])), default="")
     tags = sample[label].to_pylist()
-    if not words or not (is_told or are_word_tags(tags)):
+    if not words or not (is_told or all(isinstance(tag, str | int) for tag in tags)):
         return None
     sentence = find_sentence_column(sample, words)
-    if sentence and (is_told or given.modality or given.network in SEQUENCE_NETWORKS):
+    if sentence and (is_told or (are_word_tags(tags) and (given.modality or given.network in SEQUENCE_NETWORKS))):
         return words
     if sentence:
         log.warning('each word of %r is classified alone. To read its sentence too, set the task "tagging"', words)

@@ -211,6 +211,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
             warn_unless_shipped(name, kind.encoder, kind.revision)
     if task.has_tags and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")
+    print(inferred.format_overrides(is_folder=bool(implied)), flush=True)
     if spark is not None and _holds_undeclared_files(spec, hints, inferred):
         # Spark opens the data before the fit has chosen an encoding, and resolves the files only of an image column.
         config = replace(config, data=replace(config.data, spec=add_guesses(spec, image="encoded")))

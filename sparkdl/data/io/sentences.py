@@ -19,6 +19,7 @@ from sparkdl.errors import DataError
 CONLL_NAME = re.compile(r"(?i).*\.(conll[up]?|iob2?|bio)(\.(gz|bz2|zst))?")
 CONLLU_COLUMNS = ("id", "form", "lemma", "upos", "xpos", "feats", "head", "deprel", "deps", "misc")
 TAGS_NAME = re.compile("(?i)(pos|(pos_)?tags?|labels?)")
+WORDS_NAME = re.compile("(?i)(words?|tokens?|text|lemma)")
 NO_WORD = re.compile(r"-DOCSTART-|# ?[\w.]+ ?= |# id |\d+[-.]\d+(\t[^\t]*){9}$")  # the last: a contraction in CoNLL-U
 HEAD_LINES = 2000
 MAX_LINE_CHARS = 100_000  # below the limit of the module csv
@@ -34,12 +35,9 @@ class TagRequest(NamedTuple):
     is_tagger: bool = False
 
 
-def request_tags(features: Sequence[str], tags: str | None) -> TagRequest | None:
-    """Build a `TagRequest` for the first feature and the label column `tags`, or return None without that label."""
-    return None if tags is None else TagRequest(next(iter(features), None), tags)
-
-
-def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, path: str) -> TextFileLayout | None:
+def detect_sentences(
+    head: bytes, layout: TextFileLayout, request: TagRequest, state: TextParserState
+) -> TextFileLayout | None:
     """Return `layout` adapted to a CoNLL-style file, or None if the first block `head` is an ordinary table."""
     lines = [line.decode() for line in head.splitlines()[:HEAD_LINES]]
     if max(map(len, lines), default=0) > MAX_LINE_CHARS:
@@ -50,7 +48,7 @@ def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, p
     sentences = sum(bool(row) and not before for before, row in zip([[], *rows], rows, strict=False))
     rows = [row for row in rows if row]
     width = max(widths := Counter(map(len, rows)), key=widths.__getitem__, default=0)
-    is_named = CONLL_NAME.fullmatch(path) is not None
+    is_named = CONLL_NAME.fullmatch(state.path) is not None
     has_gaps = sentences > 1 and MIN_SENTENCE_WORDS < len(rows) / sentences < MAX_SENTENCE_WORDS
     uncommented = sum(len(row) == width or not row[0].startswith("#") for row in rows)
     if not (has_gaps or is_named) or widths[width] <= MOST_LINES * uncommented:
@@ -60,15 +58,22 @@ def detect_sentences(head: bytes, layout: TextFileLayout, request: TagRequest, p
     is_new = not any(ENTITY_TAG.fullmatch(name) or name in values for name, values in zip(first, columns, strict=True))
     is_new |= str(request.tags).lower() in (name.strip().lower() for name in first)
     tagged = [i for i, values in enumerate(columns) if are_word_tags(values)]
+    is_certain = is_named or request.is_tagger
     if is_new and first is rows[0] and (width > 1 or first == [request.words]):
         names = [_respell(name.strip(), request) or f"_c{i}" for i, name in enumerate(first)]
-        is_requested = request.is_tagger or any(names[i] == request.tags for i in tagged)
+        labels = next((columns[i] for i in tagged if names[i] == request.tags), ())
         texts = [values for name, values in zip(names, columns, strict=True) if name == (request.words or name)]
-        if not (is_requested or is_named) or not any(map(are_words, texts)) or len(set(names)) < width:
+        if not (labels or is_certain) or not any(map(are_words, texts)) or len(set(names)) < width:
+            return None
+        # The label of an ordinary table may also be mostly "O".
+        if not (is_certain or are_entity_tags(labels) or any(map(WORDS_NAME.fullmatch, names))):
+            state.warnings.add('is read as a table. If its blank lines end sentences, set the task "tagging".')
             return None
         header = next(number for number, line in enumerate(lines, 1) if _split_line(line, sep) == first)
         return replace(layout, word_sep=sep, names=tuple(names), skip_lines=header, splittable=False)
-    if not (is_named or ((tagged or request.is_tagger) and any(map(are_words, columns)))):
+    # A label such as "_c2" names a column of a table without a header.
+    has_tags = any(map(are_entity_tags, columns)) if re.fullmatch(r"_c\d+", request.tags or "") else tagged
+    if not (is_named or ((has_tags or request.is_tagger) and any(map(are_words, columns)))):
         return None
     return replace(layout, word_sep=sep, names=_name_columns(columns, tagged, request), splittable=False)
 

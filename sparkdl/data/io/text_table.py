@@ -314,7 +314,7 @@ class CsvJsonReader:
 
     def _detect_table_layout(self, head: bytes, layout: TextFileLayout, state: TextParserState) -> TextFileLayout:
         request = self._tag_request
-        if request is not None and (sentences := detect_sentences(head, layout, request, state.path)):
+        if request is not None and (sentences := detect_sentences(head, layout, request, state)):
             return sentences
         layout = detect_separator_and_header(head, layout, self.options, self._expected, state)
         # In a file of nothing but features, an empty row is a sample whose values are all missing.
