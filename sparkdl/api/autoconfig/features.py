@@ -14,7 +14,14 @@ from sparkdl.api.autoconfig.kinds import SHORT_LIST, choose_kind, explain_unusab
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.config import DataConfig
-from sparkdl.data.conventions.chats import CHAT_NAMES, CONTEXT_NAMES, HISTORY, PROMPT_NAMES, SYSTEM_NAMES
+from sparkdl.data.conventions.chats import (
+    CHAT_NAMES,
+    CONTEXT_NAMES,
+    HISTORY,
+    PROMPT_NAMES,
+    SYSTEM_NAMES,
+    advise_on_preference_pairs,
+)
 from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
@@ -272,10 +279,8 @@ def _find_prompts(columns: Sequence[ColumnProfile], label: str) -> list[str]:
     """Return a language model's column of prompts or chats, followed by its system, context and history columns."""
     names = {column.name.lower(): column.name for column in columns}
     if {"chosen", "rejected"} <= {re.split("[._]", name)[0] for name in (*names, label.lower())}:
-        raise ConfigError(
-            'Preference pairs are not supported; got the columns "chosen" and "rejected". To learn the chosen answers '
-            'alone, exclude "rejected".'
-        )
+        advice = advise_on_preference_pairs([*names.values(), label])
+        raise ConfigError(f'Preference pairs are not supported; got the columns "chosen" and "rejected". {advice}')
     chats = [c for c in columns if (holds_messages(c.type) and c.name.lower() != HISTORY) or c.spells_chats]
     texts = [c for c in columns if label and is_text(c.type) and not (c.is_row_id or c.spells_chats)]
     found = [column.name for column in chats + texts]

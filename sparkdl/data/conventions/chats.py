@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sparkdl.data.conventions.written import parse_written
@@ -37,13 +37,34 @@ def parse_chat(text: str) -> list[Message] | None:
     return value if any(_read_role(each) in ROLES for each in value) else None
 
 
-def read_prompt(value: Any) -> list[Message]:
+def awaits_answer(chat: list[Message]) -> bool:
+    """Return whether a chat is a question to the assistant, as opposed to a transcript that a prompt quotes."""
+    roles = list(map(_read_role, chat))
+    return roles[-1] != "assistant" and all(role in (*ROLES, *TOOL_ROLES) for role in roles)
+
+
+def advise_on_preference_pairs(names: Sequence[str]) -> str:
+    """Return the call that learns the chosen answers of a table with these columns, or say that there is none."""
+    answers = (name for name in names if re.split("[._]", name.lower())[0] == "chosen")
+    chosen = min(answers, key=lambda name: (not re.search("(?i)(chosen|value|content|response|messages)$", name), name))
+    prompts = [name for usual in (*PROMPT_NAMES, *CHAT_NAMES) for name in names if name.lower() == usual]
+    if features := prompts[:1]:
+        features += [name for name in names if name.lower() in (*SYSTEM_NAMES, *CONTEXT_NAMES) and name != prompts[0]]
+        return f"To learn the chosen answers alone, pass label={chosen!r} and features={features}."
+    return (
+        f"To learn the chosen answers alone, pass label={chosen!r} and name the prompts in features=. If {chosen!r} "
+        f"holds whole lists of messages, pass features={chosen!r} and no label. No call reads dialogues in plain text."
+    )
+
+
+def read_prompt(value: Any, *, is_verbatim: bool = False) -> list[Message]:
     """Convert one row's prompt to chat messages.
 
     Args:
         value: A text, a list of messages, or a dict of the row's feature columns. The dict's first column holds the
             text or the messages. A further column is a system prompt, a history of (question, answer) pairs, or
             context, which is appended to the first user message after a blank line.
+        is_verbatim: Whether a string is always text. Otherwise it may be a literal of messages or of text parts.
 
     Returns:
         The messages, each with "role" and "content".
@@ -52,7 +73,9 @@ def read_prompt(value: Any) -> list[Message]:
         DataError: If the prompt is missing, or a message is invalid.
     """
     (_, main), *others = value.items() if isinstance(value, dict) else [("", value)]
-    messages = _read_messages((parse_chat(main) or main) if isinstance(main, str) else main, "user")
+    if isinstance(main, str) and not is_verbatim:
+        main = parse_chat(main) or main
+    messages = _read_messages(main, "user", is_verbatim)
     question = next((message for message in messages if message["role"] == "user"), messages[0])
     for name, part in others:
         if name.lower() == HISTORY:
@@ -68,9 +91,11 @@ def read_prompt(value: Any) -> list[Message]:
     return messages
 
 
-def join_chat(value: Any, answers: list[Any]) -> list[Message]:
-    """Concatenate the messages of a prompt and its answers. If the answers repeat the prompt, keep only one copy."""
-    prompt = read_prompt(value)
+def join_chat(value: Any, answers: list[Any], *, is_verbatim: bool = False) -> list[Message]:
+    """Concatenate the messages of a prompt and its answers. Unless `is_verbatim`, drop their copy of the prompt."""
+    prompt = read_prompt(value, is_verbatim=is_verbatim)
+    if is_verbatim:
+        return prompt + [message for each in answers for message in _read_messages(each, "assistant", is_verbatim)]
     replies = [message for each in answers for message in _read_messages(_parse_answer(each, prompt), "assistant")]
     asked, repeated = ([each for each in chat if each["role"] != "system"] for chat in (prompt, replies))
     if not asked or list(map(_identify, repeated[: len(asked)])) != list(map(_identify, asked)):
@@ -96,13 +121,14 @@ def _read_history(value: Any) -> list[Message]:
     return [each for asked, answer in pairs for each in join_chat(asked, [answer])]
 
 
-def _read_messages(value: Any, role: str) -> list[Message]:
+def _read_messages(value: Any, role: str, is_verbatim: bool = False) -> list[Message]:
     """Normalize a list of messages to the keys "role" and "content", or wrap a text in one message of `role`."""
     if isinstance(value, str):
         return [{"role": role, "content": value}]
     if not isinstance(value, list) or not value:
         raise DataError(f"the {'prompt' if role == 'user' else 'answer'} is missing")
-    return [_read_message({key: item for key, item in dict(each or {}).items() if item is not None}) for each in value]
+    messages = ({key: item for key, item in dict(each or {}).items() if item is not None} for each in value)
+    return [_read_message(message, is_verbatim) for message in messages]
 
 
 def _read_role(message: Message) -> str:
@@ -110,9 +136,10 @@ def _read_role(message: Message) -> str:
     return SPEAKERS.get(speaker.lower(), speaker)
 
 
-def _read_message(given: Message) -> Message:
+def _read_message(given: Message, is_verbatim: bool = False) -> Message:
     role = _read_role(given)
-    content = _join_parts(next((given[key] for key in CONTENT_KEYS if key in given), None))
+    content = next((given[key] for key in CONTENT_KEYS if key in given), None)
+    content = content if is_verbatim and isinstance(content, str) else _join_parts(content)
     has_calls = given.get("tool_calls") or given.get("function_call") or role in TOOL_ROLES
     if has_calls or given.get("weight") not in (None, 1):
         raise DataError(f"a message cannot have tool calls or its own weight; got {given}")

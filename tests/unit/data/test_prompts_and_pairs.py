@@ -1,6 +1,8 @@
 """Which columns of a file a pretrained model reads, in which order, and what their labels mean."""
 
+import ast
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -111,6 +113,24 @@ def test_a_language_model_finds_its_prompt_by_the_usual_names(columns, label, ex
 def test_a_language_model_refuses_to_guess(columns, label, message):
     with pytest.raises(ConfigError, match=message):
         sparkdl.fit(pd.DataFrame(columns), LLAMA, label=label, **QUIET)
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"system": "be good", "question": TEXTS, "chosen": "a", "rejected": "b"},
+        {"prompt": TEXTS, "chosen": MESSAGES, "rejected": MESSAGES, "chosen_rating": 5, "rejected_rating": 1},
+        {"conversations": [chat[:1] for chat in SHAREGPT], "chosen": [SHAREGPT[0][1]] * 48, "rejected": "b"},
+        {"chosen": MESSAGES, "rejected": MESSAGES},
+    ],
+)
+def test_the_advice_for_preference_pairs_is_a_working_call(columns):
+    rows = pd.DataFrame(columns)
+    with pytest.raises(ConfigError, match="Preference pairs") as error:
+        start(rows, LLAMA)
+    *_, call = re.findall(r"pass (label='[\w.]+' and features=\[.*\]|features='\w+')", str(error.value))
+    options = {key: ast.literal_eval(value) for key, value in (each.split("=") for each in call.split(" and "))}
+    assert start(rows, LLAMA, **options).train_rows
 
 
 @pytest.mark.parametrize("answer", ["  my card ", "1.50", "NA"])
