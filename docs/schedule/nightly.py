@@ -52,7 +52,8 @@ def build_command(step: str, args: argparse.Namespace) -> list[str] | None:
     if is_from_tonight:  # a rerun scores with the version that was in production before the partition was learned
         cutoffs = {each.name: each.about.get("as_of") for each in registry.versions()}
         later = {name for name, cutoff in cutoffs.items() if cutoff and to_key(cutoff) >= to_key(args.as_of)}
-        earlier = next((each.version for each in reversed(registry.promotions()) if each.version not in later), None)
+        promoted = [None, *(each.version for each in registry.promotions())]
+        earlier = promoted[next(i for i, name in enumerate(promoted) if name in later) - 1]
         return [step, *source, f"--version={earlier}", output] if earlier in cutoffs else None
     return None if production is None else [step, *source, output]
 
@@ -73,7 +74,7 @@ def run_once(step: str, args: argparse.Namespace) -> int:
 
 
 def run_with_retries(step: str, args: argparse.Namespace) -> int:
-    """Run a step until it ends without a crash or a conflict. Retraining resumes from its last checkpoint."""
+    """Run a step until it ends without a crash or a conflict. After a crash, retraining resumes its checkpoint."""
     for _ in range(RETRIES):
         if (code := run_once(step, args)) != 1:
             return code

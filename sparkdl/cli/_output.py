@@ -14,7 +14,7 @@ from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS
 from sparkdl.data.names import match_column_name_case
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError
-from sparkdl.lake.output.pins import Pins, pin_input, report_conflicts
+from sparkdl.lake.output.pins import Pins, pin_input, report_conflicts, require_no_staged_rows
 from sparkdl.storage.files import FileInfo, Files, make_temporary_path
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.folders import move_into_place
@@ -97,6 +97,8 @@ def pin_job(
         pins = table.pin(in_place=in_place)
     elif output.overwrite and output.format.lower() in FILES:
         pins = Pins(pin_replaced_files(resolve_filesystem(output.path), output.path))
+    if in_place:
+        require_no_staged_rows(output.path, pins.files)
     checks = [pin_input(identify(path, options), options or {}) for path in sources if _can_list(path)]
 
     def verify_input() -> None:

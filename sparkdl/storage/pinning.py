@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -11,7 +12,7 @@ from contextlib import contextmanager, suppress
 from sparkdl.credentials import redact
 from sparkdl.errors import Cancelled, ConflictError
 from sparkdl.storage.files import FileInfo, Files, to_local_path
-from sparkdl.storage.markers import is_hidden
+from sparkdl.storage.markers import SYSTEM_FILE, is_hidden
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +28,7 @@ def require_unchanged(
     """Raise ConflictError if two listings of `subject`, which map file names to their identities, differ."""
     for name in sorted(pinned if allow_added else {*pinned, *current}):
         if pinned.get(name) != current.get(name):
-            verb = "added" if name not in pinned else "replaced" if name in current else "deleted"
+            verb = "added" if name not in pinned else "replaced or touched" if name in current else "deleted"
             raise build_conflict(subject, f"{name or 'the file'} was {verb}")
 
 
@@ -72,7 +73,7 @@ def pin_files(files: Files, path: str, *, select: Callable[[str], bool] = is_vis
 
 def pin_replaced_files(files: Files, path: str) -> dict[str, FileInfo]:
     """Pin all that replacing `path` would delete. Hidden files count, because other writers stage their rows so."""
-    return pin_files(files, path, select=lambda _: True)
+    return pin_files(files, path, select=lambda name: not re.fullmatch(SYSTEM_FILE, name.rpartition("/")[2]))
 
 
 def tag_local_file(status: os.stat_result) -> str:

@@ -12,11 +12,13 @@ import pyarrow.compute as pc
 import pytest
 
 from sparkdl.config import load
+from sparkdl.config.retraining import LakeConfig
 from sparkdl.errors import ConflictError
 from sparkdl.lake import erase, retrain_range
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.window import plan_adaptive_window
 from sparkdl.lake.registry.run_records import read_all_run_records
+from sparkdl.lake.sources.query import QuerySource
 from tests.contract.rotation import in_rotation
 from tests.support.commands import require_success, run_command
 from tests.support.draws import draw_cases
@@ -127,6 +129,14 @@ def test_a_delta_table_that_is_created_again_is_a_conflict(open_job):
 
     with other_writer(create_again, LISTED):
         assert is_conflict(job.run("retrain", "--dry-run"))
+
+
+def test_a_view_with_a_volatile_column_is_no_conflict(spark):
+    spark.sql("create temporary view volatile as select int(id % 2) as day, current_timestamp() as now from range(9)")
+    source = QuerySource(spark, LakeConfig(table="volatile", partition="day", type="int"))
+    assert source.read(source.list_partitions("1"), ["1"]).count() == 4
+    source.verify_reads()
+    spark.catalog.dropTempView("volatile")
 
 
 def test_a_conflict_ends_a_backfill(open_job):

@@ -166,6 +166,41 @@ def test_unread_files_count_only_where_they_would_be_deleted(model, data, withou
     assert read_ids(data) == list(range(60))
 
 
+@pytest.mark.parametrize("name", ["_temporary/0/task_0/part-0.parquet", ".spark-staging-1/part-0", "_part-2.parquet"])
+def test_scoring_in_place_waits_for_staged_rows(model, data, without_spark, name):
+    put(data / name, make_rows(40))
+    assert is_conflict(run_command("predict", model, data, data, "--overwrite"))
+    assert pd.read_parquet(data / name).id.tolist() == list(range(40, 60))
+
+
+def test_the_old_remains_of_a_failed_job_are_no_conflict(model, data, without_spark):
+    put(data / "_temporary/0/part-0.parquet", make_rows(40))
+    os.utime(data / "_temporary/0/part-0.parquet", (1, 1))
+    require_success("predict", model, data, data, "--overwrite")
+    assert read_ids(data) == list(range(40))
+
+
+def test_files_that_the_reader_skips_are_no_conflict(model, data, without_spark):
+    out = data.parent / "out"
+    require_success("predict", model, data, out)
+    put(data / "late.parquet.tmp", make_rows(40))
+
+    def finish():
+        (data / "late.parquet.tmp").rename(data / "late.parquet")
+        (out / ".DS_Store").write_text("settings")
+
+    with other_writer(finish, SCORING):
+        require_success("predict", model, data, out, "--overwrite")
+    assert read_ids(out) == list(range(40))
+
+
+def test_a_prediction_file_that_is_replaced_during_the_check_is_not_foreign(model, data, without_spark):
+    out = data.parent / "out"
+    require_success("predict", model, data, out)
+    with other_writer(next(out.glob("part-*")).unlink, "before sparkdl.lake.output.folders:_has_marker"):
+        assert is_conflict(run_command("predict", model, data, out, "--overwrite"))
+
+
 def test_a_retry_that_overlaps_its_job_ends_with_a_conflict(model, data, without_spark):
     command = ("predict", model, data, data.parent / "out", "--overwrite")
     results = []

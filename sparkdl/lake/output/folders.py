@@ -75,7 +75,9 @@ def require_earlier_predictions(
     if not foreign:
         sample = _sample_part_files([name for name in names if PART_FILE.fullmatch(name)])
         spark = None if isinstance(scored, list) else scored.sparkSession
-        foreign = [name for name in sample if not _has_marker(spark, location, name, markers, has_header)]
+        unmarked = (name for name in sample if not _has_marker(spark, location, name, markers, has_header))
+        # Another job may have replaced its partition since the listing.
+        foreign = [name for name in unmarked if location.files.exists(f"{location.path}/{name}")]
     if foreign:
         raise ConfigError(
             f"{location} holds other files than predictions, such as {foreign[0]}, which writing there could delete. "

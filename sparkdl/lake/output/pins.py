@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any
 
-from sparkdl.data.io.options import NEVER_DATA, is_backup_file
+from sparkdl.data.io.options import NEVER_DATA, detect_format, is_backup_file
 from sparkdl.storage.files import FileInfo, PathExistsError
 from sparkdl.storage.location import Location
 from sparkdl.storage.lock import LockHeldError
+from sparkdl.storage.markers import is_hidden
 from sparkdl.storage.pinning import blame_other_writers, build_conflict, is_visible, pin_files, require_unchanged
+
+STAGING_FOLDER = re.compile(r"(^|/)(_temporary|\.spark-staging-[^/]+)/.*(?<!\.crc)$")
+STAGING_S = 24 * 3600  # older staged files are the remains of a failed job
 
 
 @dataclass(frozen=True)
@@ -52,12 +57,12 @@ def pin_input(location: Location, options: Mapping[str, Any]) -> Callable[[], No
         return is_visible(name) and all(map(_may_match, name.split("/"), patterns))
 
     def is_data(name: str) -> bool:
-        is_skipped = re.fullmatch(NEVER_DATA, name) or (is_backup_file(name) and ".parquet" not in name)
+        is_skipped = re.fullmatch(NEVER_DATA, name) or is_backup_file(name)
         return not name or (_may_match(name, name_pattern) and not is_skipped)
 
     def list_files() -> dict[str, FileInfo]:
         found = pin_files(location.files, root, select=is_selected)
-        return {name: file for name, file in found.items() if is_data(name.rpartition("/")[2])}
+        return {name: file for name, file in found.items() if file.size and is_data(name.rpartition("/")[2])}
 
     pinned = list_files()
 
@@ -67,6 +72,15 @@ def pin_input(location: Location, options: Mapping[str, Any]) -> Callable[[], No
         pinned.update(current)
 
     return verify
+
+
+def require_no_staged_rows(path: str, files: Mapping[str, FileInfo]) -> None:
+    """Raise ConflictError if a folder holds recent hidden data files, which another writer has yet to commit."""
+    for name, file in files.items():
+        is_draft = is_hidden(own := name.rpartition("/")[2]) and detect_format([own.lstrip("._")])
+        is_staged = is_draft or STAGING_FOLDER.search(name)
+        if is_staged and time.time() - file.modified_ms / 1000 < STAGING_S:
+            raise build_conflict(path, f"{name} is not committed yet. If no job is writing there, delete that file")
 
 
 def _may_match(name: str, pattern: str) -> bool:

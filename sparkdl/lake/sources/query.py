@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import re
 from collections.abc import Collection
@@ -108,13 +109,21 @@ class QuerySource:
             df = self._select_rows_in_range(limits)
         df = df.withColumn(_VALUE, self._cast_partition_column(df))
         df = df.where(expressions.build_partition_filter(_VALUE, listed, lake.type)).drop(_VALUE)
-        with guard_reads(self):
-            current = {p.value: p for p in replace(limits, partitions=self._summarize_partitions(df)).partitions}
+
+        def summarize() -> dict[str, Partition]:
+            with guard_reads(self):
+                return {p.value: p for p in replace(limits, partitions=self._summarize_partitions(df)).partitions}
+
+        current = summarize()
+        # The hashes of a view with a column such as current_timestamp() differ in every query.
+        has_stable_hashes = functools.cache(lambda: summarize() == current)
         for value, before in listed.items():
             now = current.get(value, Partition(value, "", rows=0))
-            if now.digest != before.digest:
+            if now.rows != before.rows:
                 counts = f"read {now.rows:,} rows from partition {value}, but the lake's manifest lists {before.rows:,}"
-                raise build_conflict(name, f"partition {value} was rewritten" if now.rows == before.rows else counts)
+                raise build_conflict(name, counts)
+            if now.digest != before.digest and has_stable_hashes():
+                raise build_conflict(name, f"partition {value} was rewritten")
 
     def _summarize_partitions(self, df: DataFrame) -> tuple[Partition, ...]:
         lake = self._lake
