@@ -14,7 +14,7 @@ requests    Give each HTTP request the same status and predictions. A status of 
 exit_codes  Exit with the same codes.
 runs        Continue a checkpoint and a tuning journal of each task, to the release's results.
 registries  Update a registry of each kind of model that the last release wrote, without its base model.
-guesses     Infer the same. Only the last two releases keep this record.
+guesses     Infer the same. Every release from 0.7.0 keeps this record.
 quality     Have at most 5 % more error on each program. Seeds have a standard deviation of at most 3 %, and noisier
             programs run three.
 module      Load and resume a PyTorch module.

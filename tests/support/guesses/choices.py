@@ -7,6 +7,7 @@ import os
 import re
 import tempfile
 import zlib
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -57,18 +58,28 @@ def describe_inputs(info):
     return words
 
 
-def describe_choices(name):
-    """Return the choices for one input as a line of text, or REFUSED."""
-    stream = io.StringIO()
+@contextmanager
+def enter_scratch_folder():
     with tempfile.TemporaryDirectory() as scratch, pytest.MonkeyPatch.context() as patch:
         patch.chdir(scratch)
         for model, folder in STAND_INS.items():
             Path(model).parent.mkdir()
             os.symlink(ROOT / "tests/golden/pretrained" / folder, model)
+        yield
+
+
+def describe_choices(name, setting=None, stream=None):
+    """Return the choices for one input as a line of text, or REFUSED.
+
+    `setting` holds further arguments of `fit`, and `stream` receives the fit's output.
+    """
+    stream = stream or io.StringIO()
+    with enter_scratch_folder():
         data, options = INPUTS[name].make(np.random.default_rng(zlib.crc32(name.encode())))
+        options = {"data": data, **options, **(setting or {})}
         shared = {"workers": 1, "training": {"dashboard": False}, "callbacks": sparkdl.Progress(stream)}
         try:
-            sparkdl.fit(data, **shared, **options, on_start=stop)
+            sparkdl.fit(**shared, **options, on_start=stop)
         except StartedError as started:
             info = started.args[0].info
         except sparkdl.errors.SparkdlError:

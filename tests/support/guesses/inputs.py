@@ -6,7 +6,8 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from tests.support.layouts import write_files, write_table
+from sparkdl.data import DataFiles
+from tests.support.layouts import write_files, write_photos_and_masks, write_table
 from tests.support.pictures import encode
 
 ROWS = 300
@@ -144,6 +145,39 @@ def folder(patterns, **options):
     return lambda rng: (write_files(Path("data"), patterns), options)
 
 
+def drawings_among_photos(photos, drawings, **options):
+    return lambda rng: (write_photos_and_masks(Path("data"), photos, drawings), options)
+
+
+def addresses(rng):
+    """Return the words of addresses. All have the same fields, except for an optional unit."""
+    streets = ("Main St", "Oak Ave", "North Pine Rd", "Mill Rd")
+    cities = ("Austin", "Salem", "San Jose", "New York")
+    units = ("", "rear", "loft")
+    return [
+        " ".join([str(rng.integers(1, 999)), *map(rng.choice, (streets, units, cities))]).split() for _ in range(ROWS)
+    ]
+
+
+def tag_addresses(rng, x):
+    tags = dict.fromkeys(("rear", "loft"), "unit") | dict.fromkeys(
+        ["Austin", "Salem", "San", "Jose", "New", "York"], "city"
+    )
+    return [["number" if word.isdigit() else tags.get(word, "street") for word in words] for words in x]
+
+
+def blank_lines(names, tags, **options):
+    """Describe a CSV file of words and labels, with a blank line after every eighth row. None omits the header."""
+
+    def make(rng):
+        rows = [f"{VOCABULARY[i % 27]},{tags[i % 27 % len(tags)]}\n" + "\n" * (i % 8 == 7) for i in range(ROWS)]
+        Path("rows.csv").write_text("".join([f"{names}\n" if names else "", *rows]))
+        data = "rows.csv" if names else DataFiles("rows.csv", options={"header": False})
+        return data, {"label": "y" if names else "_c1", **options}
+
+    return make
+
+
 def beside_images(label, **columns):
     """Describe a CSV file of 24 rows beside the files images/0.png to images/23.png."""
 
@@ -159,3 +193,11 @@ def text_tables(rng):
     for name in "abc":
         pd.DataFrame({"x": noise(rng), "y": noise(rng) > 0}).to_csv(f"data/{name}.txt", index=False)
     return "data", {"label": "y"}
+
+
+def letters(rng):
+    for name in ("spam", "ham"):
+        Path("data", name).mkdir(parents=True)
+        for i, word in enumerate(2 * ["Hi", "Hello", "Well", "Sorry"]):
+            Path("data", name, f"{i}.txt").write_text(f"{word}, order {i} is late.")
+    return "data", {}

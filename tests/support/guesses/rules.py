@@ -1,6 +1,6 @@
 """Each rule that infers a kind, a task or a layout, with inputs that it must take and look-alikes that it must leave.
 
-After adding an input, record the last two releases: python -m tests.support.record_release COMMIT guesses
+After adding an input, record each release that has guesses.json: python -m tests.support.record_release COMMIT guesses
 """
 
 import re
@@ -18,9 +18,11 @@ from tests.support.guesses.inputs import (
     add_up,
     baskets,
     beside_images,
+    blank_lines,
     contains,
     departments,
     draw,
+    drawings_among_photos,
     even,
     feature,
     folder,
@@ -40,6 +42,9 @@ COLORS = ("red", "green", "blue", "yellow", "black", "white")
 DAYS = [date(2024, 1, 1) + timedelta(i) for i in range(60)]
 PRICES = [round(4.5 * 1.02**i, 2) for i in range(ROWS)]
 BIO = ("O", "B-THING", "I-THING", "O", "O")
+PARTS_OF_SPEECH = ("DET", "ADJ", "NOUN", "VERB", "ADV")
+MOSTLY_O = ("O", "O", "ERR", "O", "LATE")
+FILES = [f"images/{i}.png" for i in range(24)]
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 TOKENS = lists(even)
 RECORDINGS = lists(lambda rng, n: rng.normal(size=(n, 3)))
@@ -140,7 +145,7 @@ KINDS = {
             "processors": feature(spell("AMD {}", range(3000, 6000, 100))),
             "mixed units": feature([*spell("{} kg", range(20)), *spell("{} lb", range(20))]),
         },
-        leaves={"ages": feature(range(18, 80)), "measurements": feature(PRICES)},
+        leaves={"ages": feature(range(18, 80)), "measurements": feature(PRICES), "floors": feature(range(25))},
     ),
     "times as text": Rule(
         r"x: Time",
@@ -297,6 +302,9 @@ TASKS = {
             "tens": labels(spell("SEK {}", range(100, 500, 10))),
             "a dense range": labels(spell("PLN {}", range(5, 63))),
             "price points": labels(spell("AED {}", range(49, 1300, 50))),
+            "rents in dirhams": labels(spell("MAD {}", range(2000, 5000, 100))),
+            "rents in drams": labels(spell("AMD {}", range(100_000, 390_000, 5000))),
+            "whole amounts in rupees": labels(spell("NPR {}", range(101, 510, 7))),
         },
         leaves={
             "few prices": labels(["$4.99", "$9.99", "$19.99"]),
@@ -344,8 +352,15 @@ TASKS = {
         takes={
             "entities": table(tag_words(BIO), x=sentences),
             "entities of shuffled words": table(tag_words(BIO), x=inputs.shuffle_words),
-            "parts of speech": table(tag_words(("DET", "ADJ", "NOUN", "VERB", "ADV")), x=inputs.shuffle_words),
+            "parts of speech": table(tag_words(PARTS_OF_SPEECH), x=inputs.shuffle_words),
             "custom tags": table(tag_words(inputs.ROLES), x=sentences),
+            "addresses": table(inputs.tag_addresses, x=inputs.addresses),
+            "names among other words": table(
+                tag_words(("other", "other", "name", "other", "time")), x=inputs.shuffle_words
+            ),
+            "integer tags of one length": table(
+                tag_words(range(5)), x=lists(lambda rng, n: rng.choice(inputs.VOCABULARY, n), 6, 6)
+            ),
             "integer tags": table(tag_words(range(5)), x=inputs.shuffle_words),
             "tags by context": table(
                 lambda rng, x: [["up" if a < b else "down" for a, b in zip([0, *r], r, strict=False)] for r in x],
@@ -397,31 +412,64 @@ TASKS = {
             "ranges as text": table(draw(["[0, 10, 2]", "[5, 20, 3]"]), x=texts),
         },
     ),
+    "sentences between blank lines": Rule(
+        r"^tagging",
+        takes={
+            "entities": blank_lines("mot,y", BIO),
+            "tokens": blank_lines("token,y", MOSTLY_O),
+            "entities without a header": blank_lines(None, BIO),
+        },
+        leaves={
+            "statuses": blank_lines("clerk,y", MOSTLY_O),
+            "statuses without a header": blank_lines(None, MOSTLY_O),
+            "other tags": blank_lines("token,y", inputs.ROLES),
+        },
+    ),
+    "a word per row": Rule(
+        r"^tagging",
+        takes={"parts of speech": rewrite(table(tag_words(PARTS_OF_SPEECH), ENCODER, x=sentences), as_word_rows)},
+        leaves={"other tags": rewrite(table(tag_words(inputs.ROLES), ENCODER, x=sentences), as_word_rows)},
+    ),
     "multi-hot lists": Rule(
         r"^multilabel",
         takes={"as text": rewrite(table(zeros_and_ones, ENCODER, x=texts), as_text)},
-        leaves={"in a table": table(zeros_and_ones, x=noise)},
+        leaves={
+            "in a table": table(zeros_and_ones, x=noise),
+            "as text in a table": rewrite(table(zeros_and_ones, x=texts), as_text),
+        },
     ),
     "pairs of texts": Rule(
         r": Text; \w+: Text",
-        takes={"a repeated query": table(net=ENCODER, query=repeated_texts, passage=texts)},
-        leaves={"a repeated product": table(net=ENCODER, product=repeated_texts, review=texts)},
+        takes={
+            "a repeated query": table(net=ENCODER, query=repeated_texts, passage=texts),
+            "questions and passages": table(net=ENCODER, question=repeated_texts, passage=texts),
+            "many questions": table(net=ENCODER, question=draw(spell("why {}", range(30))), answer=texts),
+        },
+        leaves={
+            "a repeated product": table(net=ENCODER, product=repeated_texts, review=texts),
+            "a survey": table(net=ENCODER, question=repeated_texts, response=texts),
+            "types of claims": table(net=ENCODER, claim=draw(["water damage", "car theft"]), report=texts),
+        },
     ),
     "masks": Rule(
         r"^segmentation",
-        takes={"files": frame(x=pictures, y=pictures)},
-        leaves={"classes named like files": frame(x=pictures, y=["cat.png", "dog.png"] * 12)},
+        takes={"files": frame(x=pictures, y=pictures), "paths": beside_images("y", x=FILES, y=(FILES[:13] * 2)[:24])},
+        leaves={
+            "classes named like files": frame(x=pictures, y=["cat.png", "dog.png"] * 12),
+            "two files for all images": beside_images("y", x=FILES, y=FILES[:2] * 12),
+        },
     ),
 }
 LAYOUTS = {
     "class folders": Rule(
-        r"^classification of [23];.*rows \d\+",
+        r"^classification of [23];.*rows \d\d?\+",
         takes={
             "images": folder("{cat,dog}/#.png"),
             "wrapped": folder("archive/pets/{cat,dog}/#.png"),
             "documents": folder("{spam,ham}/#.txt"),
+            "letters": inputs.letters,
         },
-        leaves={"tables as text files": inputs.text_tables},
+        leaves={"tables as text files": inputs.text_tables, "faces and masks": folder("{face,mask}/#.png")},
     ),
     "splits": Rule(
         r"rows 12\+6$",
@@ -435,9 +483,29 @@ LAYOUTS = {
             "teams": folder("{dev,test,ops,design,sales}/#.png"),
         },
     ),
+    "masks among classes": Rule(
+        r"^classification of 2",
+        takes={
+            "masks": drawings_among_photos("{cat,dog}/#.png", "masks/#.png", label="label"),
+            "mirrored": drawings_among_photos("images/{cat,dog}/#.png", "masks/{cat,dog}/#.png", label="label"),
+            "named after photos": drawings_among_photos(
+                "cat/c#.png dog/d#.png", "pet_labels/{c,d}#.png", label="label"
+            ),
+        },
+        leaves={
+            "no label": drawings_among_photos("images/{cat,dog}/#.png", "masks/{cat,dog}/#.png"),
+            "shipping labels": drawings_among_photos("box/b#.png dent/d#.png", "shipping_label/s#.png", label="label"),
+            "numbered targets": drawings_among_photos("{bow,arrow}/#.png", "target/#.png"),
+            "drawn face masks": drawings_among_photos("{hat,scarf}/#.png", "face_mask/#.png"),
+        },
+    ),
     "images beside masks": Rule(
         r"^segmentation",
-        takes={"folders": folder("{images,masks}/#.png"), "suffixes": folder("#.png #_mask.png")},
+        takes={
+            "folders": folder("{images,masks}/#.png"),
+            "suffixes": folder("#.png #_mask.png"),
+            "faces": folder("{face,mask}/#.png"),
+        },
         leaves={
             "wearing masks": folder("{mask,no_mask}/#.png"),
             "objects": folder("{mask,picture_frame,cat,dog,bus}/#.png"),
