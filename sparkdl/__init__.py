@@ -13,7 +13,7 @@ from sparkdl.lazy import make_lazy_getattr
 
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 if TYPE_CHECKING:
     from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
