@@ -77,6 +77,7 @@ def describe_pretrained(
     size: int = 0,
     lora_rank: int = 0,
     max_new_tokens: int = 0,
+    prompt_format: Literal["text", "chat"] | None = None,
 ) -> None:
     """Declare a pretrained model's keys under [model] by this signature. They are passed to Text, Image or Chat."""
 

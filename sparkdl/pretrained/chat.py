@@ -36,12 +36,16 @@ class ChatFormat(SharedDefinition):
         template: The Jinja template, which is rendered in Jinja's sandbox.
         special_tokens: The template's variables, such as `bos_token`.
         stops: IDs of the tokens that end an answer.
+        is_verbatim: Whether a prompt that has the template's markup is text like any other.
+        is_legacy: Whether chats are encoded as in sparkdl 0.7.0, which marked the answers in the text of a whole chat.
     """
 
     definition: str = field(repr=False)
     template: str = field(repr=False)
     special_tokens: Mapping[str, str]
     stops: tuple[int, ...]
+    is_verbatim: bool = field(default=False, kw_only=True)
+    is_legacy: bool = field(default=False, kw_only=True)
 
     def encode_prompt(self, messages: Sequence[Message]) -> list[int]:
         """Return the token IDs of a chat up to the start of the next answer."""
@@ -55,15 +59,17 @@ class ChatFormat(SharedDefinition):
         """
         ids = list[int]()
         text = ""
-        for sign, part in zip(itertools.cycle((1, -1)), self._write_example(messages)):
-            ids += [sign * (token + 1) for token in self._encode_after(text[-CONTEXT_CHARS:], part)]
+        write = self._write_legacy_example if self.is_legacy else self._write_example
+        for sign, part in zip(itertools.cycle((1, -1)), write(messages)):
+            tokens = self._encode(part) if self.is_legacy else self._encode_after(text[-CONTEXT_CHARS:], part)
+            ids += [sign * (token + 1) for token in tokens]
             text += part
         return np.array(ids, np.int32)
 
     def check_example(self, messages: Sequence[Message]) -> None:
         """Raise DataError unless the loss covers only answers, of which the last continues its prompt in generation."""
         last = _find_answers(messages)[-1]
-        if not last:
+        if not last or self.is_legacy:
             return
         ids = self.encode_example(messages)
         trained = abs(ids[: np.flatnonzero(ids > 0).max(initial=-1) + 1]) - 1
@@ -83,6 +89,12 @@ class ChatFormat(SharedDefinition):
         """Return the text of generated tokens, by default without the special ones."""
         return str(load_tokenizer(self.definition).decode(ids, skip_special_tokens=not keeps_special))
 
+    def find_answer_markup(self) -> str:
+        """Return the decoded markup that the template writes between a prompt and its answer, such as </think>."""
+        chat = [{"role": "user", "content": QUESTION}, {"role": "assistant", "content": MARK}]
+        markup = self._write_answer(chat).partition(MARK)[0]
+        return self.decode(self._encode(markup)) if MARKUP.search(markup) else ""
+
     def _write_example(self, messages: Sequence[Message]) -> list[str]:
         """Return the text of an example in parts, which alternate between context and an answer to learn."""
         *earlier, last = _find_answers(messages)
@@ -98,10 +110,19 @@ class ChatFormat(SharedDefinition):
         parts = [prompt[start:end] for start, end in itertools.pairwise([*bounds, len(prompt)])]
         return [*parts, self._write_answer(messages[: last + 1])]
 
+    def _write_legacy_example(self, messages: Sequence[Message]) -> list[str]:
+        text = self._render(messages, awaits_answer=False)
+        bounds = [0]
+        for i in _find_answers(messages):
+            common = _count_common(text, self._render(messages[:i], awaits_answer=True))
+            start = max(bounds[-1], min(common, len(self._split_at(messages, i)[0])))
+            bounds += [start, self._find_end(text, start, messages[i]["content"].strip())]
+        return [text[start:end] for start, end in itertools.pairwise(bounds)]
+
     def _write_prompt(self, messages: Sequence[Message]) -> str:
         """Render a chat up to its next answer. A prompt that already has the template's markup is only completed."""
         text = messages[0]["content"].strip()
-        if len(messages) == 1 and (markup := MARKUP.match(text)):
+        if len(messages) == 1 and not self.is_verbatim and (markup := MARKUP.match(text)):
             before, _, after = self._split_at(messages, 0, awaits_answer=True)
             written = next((after[:n] for n in range(len(after), 0, -1) if text.endswith(after[:n])), "")
             if MARKUP.search(written) and (markup[0] in before or markup[0] in self.template):
@@ -141,7 +162,8 @@ class ChatFormat(SharedDefinition):
         first = text.find(answer, start)
         stops = filter(None, map(load_tokenizer(self.definition).id_to_token, self.stops))
         after = start if first < 0 else first + len(answer)
-        ends = [at + len(stop) for stop in stops if (at := text.find(stop, max(start, first, after - len(stop)))) >= 0]
+        earliest = after if self.is_legacy else max(start, first)
+        ends = [at + len(stop) for stop in stops if (at := text.find(stop, max(earliest, after - len(stop)))) >= 0]
         if not ends:
             raise DataError(
                 f"The chat template must write each answer and a token that ends it, but does not for {answer[:40]!r}. "
@@ -167,7 +189,7 @@ class ChatFormat(SharedDefinition):
     def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
         _check_sandbox()
         options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
-        options |= {"tools": None, "documents": None}
+        options |= {} if self.is_legacy else {"tools": None, "documents": None}
         try:
             return str(_compile_template(self.template).render(messages=list(messages), **options))
         except (jinja2.TemplateError, TypeError, ArithmeticError) as e:

@@ -173,6 +173,21 @@ class Tokenizer(SharedDefinition):
         first_tokens = 1 + np.searchsorted(inner[:, 1], ends - lengths)
         return TokenizedWords(text, np.array(encoding.ids) + 1, first_tokens, np.column_stack([ends - lengths, ends]))
 
+    def split_legacy_words(self, value: str | Sequence[str | None]) -> TokenizedWords:
+        """Like `split_words`, but split a text as the tokenizer does, which is how sparkdl 0.7.0 read it.
+
+        :meta private:
+        """
+        if not isinstance(value, str):
+            return self.split_words(value)
+        encoding = _build_tokenizer(self.definition, 0, "right", self.split_special_tokens).encode(value)
+        inner = np.array(encoding.offsets[1:-1], np.intp).reshape(-1, 2)
+        bounds = np.flatnonzero(np.diff(encoding.word_ids[1:-1], prepend=-1, append=-1))
+        offsets = np.column_stack([inner[bounds[:-1], 0], inner[bounds[1:] - 1, 1]])
+        offsets[:, 0] = [end - len(value[start:end].lstrip()) for start, end in offsets]
+        is_word = offsets[:, 0] < offsets[:, 1]  # some tokenizers keep white space
+        return TokenizedWords(value, np.array(encoding.ids) + 1, 1 + bounds[:-1][is_word], offsets[is_word])
+
     def spell(self, ids: Sequence[int]) -> str:
         """Return the text of token IDs, with the special tokens.
 

@@ -36,7 +36,15 @@ def format_training_row(fit_spec: FitSpec, shards: Shards, backend: Backend) -> 
     ends = np.cumsum([0, *map(len, texts)])
     if ends[-1] > MAX_CHARS:
         texts[ends.searchsorted(MAX_CHARS // 2) - 1 : ends.searchsorted(ends[-1] - MAX_CHARS // 2)] = [" ... "]
-    return f"example ([[learned]]): {line}" if (line := "".join(texts).strip()) else ""
+    reading = "".join(_describe_reading(kind)) if isinstance(kind, Chat) else ""
+    return f"{reading}example ([[learned]]): {line}" if (line := "".join(texts).strip()) else ""
+
+
+def _describe_reading(kind: Chat) -> Iterator[str]:
+    if kind.prompt_format == "chat":
+        yield 'prompts: chats. To read every string as it is written, set model.prompt_format to "text"\n'
+    if kind.joined:
+        yield f"prompts: joined with {', '.join(kind.joined)}. To choose the columns, list them in features\n"
 
 
 def _spell_chat(kind: Chat, ids: Array) -> Iterator[tuple[str, bool]]:

@@ -156,9 +156,8 @@ class AnswerDecoder(Decoder):
 
     def convert_tokens(self, z: Array) -> Array:
         """Return the texts (N,) of raw outputs, with None for the rows without a prompt."""
-        decode = self.kind.get_encoder().chat_format.decode
-        texts = (None if np.isnan(row[0]) else decode((row[row > 0] - 1).astype(int).tolist()) for row in z)
-        return np.fromiter(texts, object, len(z))
+        texts = self.kind.decode_answers([(row[row > 0] - 1).astype(int).tolist() for row in z])
+        return np.array([None if np.isnan(row[0]) else text for row, text in zip(z, texts, strict=True)], object)
 
     def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
         return {"prediction": pa.string()}

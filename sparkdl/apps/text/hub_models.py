@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 
@@ -52,6 +52,7 @@ def from_pretrained(
     label: str | None = None,
     revision: str = "",
     max_length: int = 0,
+    prompt_format: Literal["text", "chat"] | None = None,
 ) -> TrainedModel:
     """Load a finished classifier of texts or images, a tagger, a reranker or a language model of transformers.
 
@@ -67,6 +68,8 @@ def from_pretrained(
             language model it defaults to none, so that the chats hold their own answers.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         max_length: Token count at which a text is truncated, or of a tagger's windows. 0 means the model's limit.
+        prompt_format: For a language model, "text" reads every string as it is written, and "chat" parses a string
+            that holds a list of messages. By default, only a string that quotes a transcript is kept as text.
 
     Returns:
         A model with the checkpoint's class names. To train it further, pass it to `fit` as `weights`.
@@ -82,11 +85,13 @@ def from_pretrained(
     """
     with suppress(ImportError):  # a scoring service may lack PySpark
         EXPORTERS["pipelines"]()
-    model = _load_finished_model(os.fspath(name), features, label, revision, max_length)
+    model = _load_finished_model(os.fspath(name), features, label, revision, max_length, prompt_format)
     return model if features else replace(model, data=replace(model.data, detected={OPEN: True}))
 
 
-def _load_finished_model(name: str, features: Any, label: str | None, revision: str, max_length: int) -> TrainedModel:
+def _load_finished_model(
+    name: str, features: Any, label: str | None, revision: str, max_length: int, prompt_format: str | None
+) -> TrainedModel:
     config = read_model_config(name, revision)
     modality = get_family(config).modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
@@ -94,7 +99,10 @@ def _load_finished_model(name: str, features: Any, label: str | None, revision: 
     if modality == "chat":
         require_built_in_task(GENERATION.name)
         spec = DataSpec(columns, label, task=GENERATION.name, target="values")
-        return _load_language_model(declare_model_columns(spec, name, {"revision": revision, "max_length": max_length}))
+        given = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
+        return _load_language_model(declare_model_columns(spec, name, given))
+    if prompt_format:
+        raise ConfigError(f"prompt_format needs a language model; got {name!r}. Omit it.")
     if (head := find_head(config)) is None:
         if others := [each for each in config.get("architectures") or () if not PRETRAINING.search(each)]:
             raise ConfigError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import operator
 from collections.abc import Callable, Collection
@@ -14,6 +15,7 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl._typing import Array
+from sparkdl.api import sources
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher
@@ -21,11 +23,14 @@ from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.api.training.verdict import INT8_MARGIN, add_verdict, beats_baseline
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
-from sparkdl.apps.text.generation import GENERATION, find_decoder, get_mean_tokens
+from sparkdl.apps.text.generation import GENERATION, find_decoder, get_chat_kind, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import DataInfo, DataSpec, ShardHandle
+from sparkdl.data.conventions.chats import awaits_answer, parse_chat
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
+from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import apply_defaults
@@ -34,8 +39,11 @@ from sparkdl.errors import DataError
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
 from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.ops.int8 import has_int8_kernel
+from sparkdl.pretrained.chat import MARKUP
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train import Metric, MetricSet
+
+log = logging.getLogger(__name__)
 
 SOURCE = Source("language models", __name__)
 BATCH = 16
@@ -45,6 +53,27 @@ RATES = Rates(lora=2e-3, scales_lora=True)
 MUON_RATES = Rates(lora=0.014, scales_lora=True)
 PASS_TOKENS = 0.85 * CHUNK_TOKENS  # a pass of several chunks would compute all but the first twice
 VERDICT_ROWS = 64
+FORMAT_ROWS = 100
+MOST_ROWS = 0.9  # share of the prompts that must await an answer in a column of chats
+
+
+def choose_prompt_format(spec: DataSpec, source: sources.Source) -> DataSpec:
+    """Return the spec with one reading for all strings of a new model, if its first rows leave a choice."""
+    kind = get_chat_kind(spec)
+    if kind.prompt_format != "auto":
+        return spec
+    names = (spec.features[0], *spec.label_columns)
+    chosen: Any = "chat"
+    if spec.label and [is_text(field.type) for field in source.get_fields(names)][:1] == [True]:
+        rows = source.sample_rows([field.name for field in source.get_fields(names)], FORMAT_ROWS)
+        chats = [chat for row in rows if (chat := parse_chat(row[0]))]
+        if chats and sum(map(awaits_answer, chats)) < MOST_ROWS * len(rows):
+            log.warning("column %r: %s", names[0], QUOTED_CHAT)
+            chosen = "text"
+        elif not chats and not any(MARKUP.match(row[0].strip()) or parse_chat(str(row[-1])) for row in rows):
+            return spec
+    kind = replace(kind, prompt_format=chosen).with_encoder(kind.get_encoder())
+    return replace(spec, columns={**spec.columns, names[0]: kind})
 
 
 class LanguageModelRecipe(AdapterRecipe):

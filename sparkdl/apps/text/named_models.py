@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from sparkdl.api import sources
+from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.apps.text import finetuning_defaults
@@ -14,7 +16,7 @@ from sparkdl.apps.text._shown_example import format_training_row
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetune import MANY_CLASSES, select_own_outputs
 from sparkdl.apps.text.finetuning_defaults import EPOCHS, Rates, fill_finetuning_defaults
-from sparkdl.apps.text.language_models import LanguageModelRecipe
+from sparkdl.apps.text.language_models import LanguageModelRecipe, choose_prompt_format
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config import ModelConfig
@@ -84,6 +86,11 @@ class NamedModelRecipe(AdapterRecipe):
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         return self.preset.apply_preprocessing_defaults(spec, has_validation_set)
+
+    def describe_arrays(
+        self, spec: DataSpec, source: sources.Source, known: DataInfo | None, hints: ColumnHints
+    ) -> DataSpec:
+        return choose_prompt_format(spec, source) if spec.has_answers and known is None else spec
 
     def specialize(self, info: DataInfo, loss: Loss | None) -> Recipe:
         return LanguageModelRecipe() if info.spec.has_answers else self

@@ -6,6 +6,7 @@ from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.numbers import Numbers
 from sparkdl.data.spec import GENERATION, DataSpec
 from sparkdl.data.tabular.kinds.base import Role
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 
 
 class Answers(Numbers):
@@ -21,4 +22,5 @@ class Answers(Numbers):
         return profile.modality == self.modality
 
     def choose_role(self, spec: DataSpec) -> Role | None:
-        return "verbatim"
+        is_trimmed = any(kind.is_legacy for kind in select_pretrained(spec.columns).values())
+        return "text" if is_trimmed else "verbatim"

@@ -42,6 +42,7 @@ from sparkdl.train.checkpoint.warm_start import (
     SCALING,
     WEIGHTS,
     copy_tensors_into,
+    keep_release_reading,
     read_pretrained_encoders,
 )
 from sparkdl.train.history import History
@@ -227,7 +228,8 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     metrics = tuple(decode_metric(m) for m in record["metrics"])
     epochs = History.from_json(history.decode())
     encoders = read_pretrained_encoders(files, path, record)
-    state = ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
+    data = keep_release_reading(record["data"], record.get("sparkdl_version"))
+    state = ModelState(model, params, data, metrics, epochs, record["created"], encoders=encoders)
     saved_epoch = None if record.get("saved_epoch") is None else int(record["saved_epoch"])
     return replace(state, saved_epoch=saved_epoch, verdict=record.get("verdict"), settings=record.get("settings"))
 

@@ -17,6 +17,7 @@ from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import from_safetensors, verify_checksum
 from sparkdl.train.checkpoint.incremental import apply_checkpoint_delta
+from sparkdl.train.checkpoint.warm_start import keep_release_reading
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,8 @@ class Checkpoint(NamedTuple):
     @property
     def dataset_metadata(self) -> dict[str, Any] | None:
         """The stored description of the training data (shapes, classes and preprocessing) as a dict, or None."""
-        info: dict[str, Any] | None = self.get_run_metadata("data")
+        release = self.state.get("versions", {}).get("sparkdl")
+        info: dict[str, Any] | None = keep_release_reading(self.get_run_metadata("data"), release)
         return info
 
 

@@ -115,7 +115,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
             record = read_checksummed_json(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             verify_checksum(raw, record["weights"])
-            data = record["data"]
+            data = keep_release_reading(record["data"], record.get("sparkdl_version"))
             net = record["net"]
             encoders = read_pretrained_encoders(files, folder, record)
         tensors = read_state_dict(raw) if name.endswith(TORCH_SUFFIXES) else from_safetensors(raw)
@@ -127,6 +127,17 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
     except (OSError, KeyError, TypeError, ValueError, MemoryError) as e:
         raise ModelFormatError(f"The weights in {name} cannot be read: {e}") from e
+
+
+def keep_release_reading(data: Any, release: str | None) -> Any:
+    """Mark the chats and tagged texts of stored `data` with their `release`, in place, if it stored no such mark."""
+    if release in ("0.7.0", "0.8.0") and data:
+        kinds = [*data["spec"]["columns"].values(), *(column["kind"] for column in data["preprocess"].get("table", ()))]
+        for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):
+            kind["_release"] = release
+            if kind["kind"] == "chat":
+                kind.setdefault("prompt_format", "text" if release == "0.7.0" else "chat")
+    return data
 
 
 def read_pretrained_encoders(files: Files, folder: str, model_json: Mapping[str, Any]) -> dict[str, Array]:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 
 import pyarrow as pa
 import pytest
@@ -72,6 +73,11 @@ def spell(chats, messages):
     chats.check_example(messages)
     tokens = [(i < 0, chats.decode([abs(i) - 1], keeps_special=True)) for i in chats.encode_example(messages).tolist()]
     return "".join(f"[{text}]" if is_learned else text for is_learned, text in tokens).replace("][", "")
+
+
+def test_the_encoding_of_0_7_splits_the_whole_chat_and_passes_no_tools():
+    chats = replace(make_format(TOOLS, "space before each text"), is_legacy=True)
+    assert spell(chats, make_chat("a", "b")) == " Tools:Texts:<user>\na</s> <assistant>\n[ b</s>]"
 
 
 @pytest.mark.parametrize(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.conventions.chats import Message, join_chat, read_prompt
+from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.invalid_rows import NOT_A_CHAT, InvalidRowCollector
@@ -19,11 +19,23 @@ from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers,
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, PretrainedKind
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.fields import COUNT, NATURAL
+from sparkdl.fields import COUNT, NATURAL, check_choice
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained.chat import ChatFormat
 
 NO_TOKENS = np.empty(0, np.int32)
 CHECKED_ROWS = 4  # of each batch, on which the template is checked
 GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed")
+QUOTED_CHAT = (
+    'a prompt that quotes a transcript is read as text. To read it as messages, set prompt_format to "chat", under '
+    '[model] in the fit or in from_pretrained. "text" keeps this reading without a warning.'
+)
+SECOND_ANSWER = (
+    'the chat already ends with a message of the role "assistant", so the label is learned as a second answer. If '
+    "the label is a rating, omit label= and exclude= its column. To predict the rating, write each chat as a string, "
+    'and set model.prompt_format to "text".'
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,6 +58,10 @@ class Chat(PretrainedKind):
             likeliest tokens.
         seed: Seed of those draws.
         joined: The other features, which a fit sets: a system prompt, a history, or texts that follow the prompt.
+        prompt_format: "text" reads every string as it is written. With "chat", a string may be a literal of a list of
+            messages, or have the template's markup. "auto" lets a fit choose from the first rows. Otherwise it is
+            "chat", except for quoted transcripts: literals that are finished or have unknown roles, outside a column
+            that is named like "messages".
     """
 
     tune: Literal["lora"] = "lora"
@@ -56,6 +72,7 @@ class Chat(PretrainedKind):
     temperature: float = 0.0
     seed: int = field(default=0, metadata=NATURAL)
     joined: tuple[str, ...] = ()
+    prompt_format: Literal["auto", "text", "chat"] = "auto"
 
     modality = "chat"
     _tuned_dtype = "int32"
@@ -63,6 +80,7 @@ class Chat(PretrainedKind):
     def __post_init__(self) -> None:
         object.__setattr__(self, "joined", tuple(self.joined))
         super().__post_init__()
+        check_choice("Chat", "prompt_format", self.prompt_format, ("auto", "text", "chat"))
         if not 0 <= self.temperature < np.inf:
             raise InvalidValueError(f"temperature must be finite and at least 0; got {self.temperature}. 0 is greedy.")
 
@@ -70,7 +88,32 @@ class Chat(PretrainedKind):
         return {"max_length": self.max_length or None, "head": "answers"}
 
     def inherit(self, trained: Chat) -> Chat:
-        return replace(self, **{name: getattr(trained, name) for name in GENERATION_OPTIONS})
+        names = (*GENERATION_OPTIONS, "prompt_format") if self.prompt_format == "auto" else GENERATION_OPTIONS
+        return replace(self, **{name: getattr(trained, name) for name in names})
+
+    def decode_answers(self, answers: Sequence[Sequence[int]]) -> list[str]:
+        """Return the texts of generated token IDs, without the markup that the template puts before every answer.
+
+        :meta private:
+        """
+        chat_format = self._get_chat_format()
+        markup = "" if self._release else chat_format.find_answer_markup()
+        return [chat_format.decode(ids).removeprefix(markup) for ids in answers]
+
+    def _get_chat_format(self) -> ChatFormat:
+        is_verbatim = self.prompt_format == "text"
+        return replace(self.get_encoder().chat_format, is_verbatim=is_verbatim, is_legacy=self.is_legacy)
+
+    def _is_verbatim(self, name: str, value: Any, has_label: bool = True) -> bool:
+        """Return whether the strings of a row are text, even if they are literals of messages."""
+        if self.prompt_format != "auto" or name.lower() in CHAT_NAMES or not has_label:
+            return self.prompt_format == "text"
+        prompt = value[name] if self.joined else value
+        chat = parse_chat(prompt) if isinstance(prompt, str) else None
+        return chat is not None and not awaits_answer(chat)
+
+    def _join(self, name: str, value: Any, answers: list[Any]) -> list[Message]:
+        return join_chat(value, answers, is_verbatim=self._is_verbatim(name, value, bool(answers)))
 
     def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
         if is_text(arrow_type) or holds_messages(arrow_type):
@@ -98,7 +141,7 @@ class Chat(PretrainedKind):
         answers = _read_answers(labels)
         payloads = [ids.tobytes() for ids in self._iter_tokens(name, values, answers, problems)]
         for row in np.flatnonzero(list(map(len, payloads)))[:CHECKED_ROWS]:
-            self.get_encoder().chat_format.check_example(join_chat(values[row].as_py(), answers[row]))
+            self._get_chat_format().check_example(self._join(name, values[row].as_py(), answers[row]))
         return Payloads(payloads, payloads)
 
     def count_tokens(self, name: str, rows: pa.RecordBatch, labels: pa.RecordBatch) -> Array:
@@ -117,7 +160,8 @@ class Chat(PretrainedKind):
         """
         exchanges = []
         values = self._select_values(rows, name).to_pylist()
-        for messages in map(join_chat, values, _read_answers(rows.select(labels))):
+        for value, answers in zip(values, _read_answers(rows.select(labels)), strict=True):
+            messages = self._join(name, value, answers)
             last = max(i for i, message in enumerate(messages) if message["role"] == "assistant")
             exchanges.append((messages[last - 1]["content"], messages[last]["content"]))
         return exchanges
@@ -126,15 +170,21 @@ class Chat(PretrainedKind):
         self, name: str, values: pa.Array, answers: list[list[Any]] | None, problems: InvalidRowCollector
     ) -> Iterator[Array]:
         """Yield the input of `TextDecoder` for each row: an example if there are `answers`, and otherwise a prompt."""
-        encoder = self.get_encoder()
-        (limit,) = encoder.in_shape
+        chat_format = self._get_chat_format()
+        (limit,) = self.get_encoder().in_shape
         for row, value in enumerate(values.to_pylist()):
             ids = NO_TOKENS
+            is_verbatim = self._is_verbatim(name, value, answers is None or bool(answers[row]))
+            if is_verbatim and self.prompt_format == "auto":
+                problems.truncated[QUOTED_CHAT] += 1
             try:
                 if answers is not None:
-                    ids = encoder.chat_format.encode_example(join_chat(value, answers[row]))
+                    chat = join_chat(value, answers[row], is_verbatim=is_verbatim)
+                    ids = chat_format.encode_example(chat)
+                    if answers[row] and all(message["role"] == "assistant" for message in chat[-2:]):
+                        problems.truncated[SECOND_ANSWER] += 1
                 elif (value[name] if self.joined else value) is not None:
-                    ids = np.array(encoder.chat_format.encode_prompt(_read_question(value)), np.int32) + 1
+                    ids = np.array(chat_format.encode_prompt(_read_question(value, is_verbatim)), np.int32) + 1
             except DataError as e:
                 problems.add(name, NOT_A_CHAT, np.array([row]), str(e).rstrip("."))
             if len(ids) > limit:
@@ -170,10 +220,10 @@ def holds_messages(arrow_type: pa.DataType) -> bool:
     return is_list(arrow_type) and any(applies(arrow_type.value_type) for applies in is_element)
 
 
-def _read_question(value: Any) -> list[Message]:
+def _read_question(value: Any, is_verbatim: bool) -> list[Message]:
     """Return the messages that a prediction answers, which exclude a final answer."""
-    messages = read_prompt(value)
-    return read_prompt(messages[:-1]) if messages[-1]["role"] == "assistant" else messages
+    messages = read_prompt(value, is_verbatim=is_verbatim)
+    return read_prompt(messages[:-1], is_verbatim=True) if messages[-1]["role"] == "assistant" else messages
 
 
 def _read_answers(labels: pa.RecordBatch) -> list[list[Any]]:

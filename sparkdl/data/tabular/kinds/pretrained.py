@@ -52,6 +52,8 @@ class PretrainedKind(VariableLengthKind):
     revision: str = ""
     head: bool = field(default=False, kw_only=True)
     lora_rank: int = field(default=0, kw_only=True, metadata=NATURAL)
+    # The earlier release whose reading a stored language model or tagger keeps.
+    _release: str = field(default="", kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
 
     modality = "text"  # of the encoders that the kind takes
     _tuned_dtype = "uint8"  # of the stored inputs of a fine-tuned encoder
@@ -80,6 +82,14 @@ class PretrainedKind(VariableLengthKind):
     @property
     def token_bytes(self) -> int:
         return np.dtype(self._tuned_dtype).itemsize if self.is_fine_tuned and self.modality != "image" else 0
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the column is read as in sparkdl 0.7.0, which trained its model.
+
+        :meta private:
+        """
+        return self._release == "0.7.0"
 
     @property
     def is_loaded(self) -> bool:
