@@ -6,7 +6,7 @@ import json
 import logging
 import posixpath
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -43,6 +43,8 @@ OPTIMIZER = "optimizer.safetensors"  # in a version's folder
 IDENTITY = "run.json"  # beside those checkpoints: the parent version, the data and the settings
 SHAPE_KEYS = ("features", "columns", "shape", "channels")  # of [data], which determine weight shapes
 IGNORED_SECTIONS = ("monitor", "evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
+# The keys of [data] and its columns that sparkdl 0.7.0 lacked, with their defaults.
+NEWER_KEYS: dict[str, Any] = {"tag_names": [], "lora_rank": 0, "joined": [], "prompt_format": "auto"}
 
 
 class CandidateModel(NamedTuple):
@@ -220,11 +222,12 @@ def plan_checkpoints(
     del data["file_ids"]  # the digests cover them, and earlier releases stored none
     identity = json.dumps([parent_version and parent_version.name, data, settings], sort_keys=True, default=str)
     folder = posixpath.join(registry.root, WORK)
-    digest = f"{zlib.crc32(identity.encode()):08x}"
+    digest = _hash_identity(identity)
     for name in list_folder(registry.files, folder):
         if name == digest or _is_same_run(registry.files, posixpath.join(folder, name), identity):
             digest = name
         else:
+            log.warning("deleting the checkpoints of an unfinished run, whose data, settings or release differ")
             registry.files.delete(posixpath.join(folder, name))
     registry.files.mkdirs(posixpath.join(folder, digest))
     registry.files.write_bytes(posixpath.join(folder, digest, IDENTITY), identity.encode())
@@ -232,12 +235,30 @@ def plan_checkpoints(
     return replace(build_checkpoint_config(config, own), resume="auto")
 
 
+def _hash_identity(identity: str) -> str:
+    return f"{zlib.crc32(identity.encode()):08x}"
+
+
+def _iter_legacy_names(identity: str) -> Iterator[str]:
+    """Yield the names that sparkdl 0.7.0, which stored no identity, may have given to this run's folder."""
+    *data, settings = json.loads(identity)
+    for table in (settings["data"], *settings["data"].get("columns", {}).values()):
+        for key in [
+            key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default
+        ]:
+            del table[key]
+    yield _hash_identity(json.dumps([*data, settings], sort_keys=True))
+    if settings["omitted"].get("loss", {}).pop("group_size", None):  # which text pairs did not list as omitted
+        settings["omitted"] = {section: keys for section, keys in settings["omitted"].items() if keys}
+        yield _hash_identity(json.dumps([*data, settings], sort_keys=True))
+
+
 def _is_same_run(files: Files, folder: str, identity: str) -> bool:
     """Return whether a checkpoint folder belongs to this run, although newer keys have changed the run's hash."""
     try:
         *old_data, before = json.loads(files.read_bytes(posixpath.join(folder, IDENTITY)))
     except (OSError, ValueError):
-        return False
+        return posixpath.basename(folder) in _iter_legacy_names(identity)
     *data, now = json.loads(identity)
     for section, keys in now["omitted"].items():  # a user of the earlier release could only omit the newer keys
         if section not in IGNORED_SECTIONS:  # whose keys would all seem new, although their omission selects a policy

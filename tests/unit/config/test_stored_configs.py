@@ -24,6 +24,7 @@ from sparkdl.lake.run.warm_start import IDENTITY, plan_checkpoints
 from sparkdl.nn import Layout
 from sparkdl.strategies import ModelAveraging
 from tests.support import releases
+from tests.support.released_registries import KINDS
 
 SECTIONS = {
     "data": {"features": ["note"], "label": "y", "columns": {"note": {"kind": "text", "hash": 16}}},
@@ -98,6 +99,20 @@ def test_an_interrupted_run_keeps_its_checkpoints_until_the_user_changes_a_setti
     assert plan(SECTIONS) == plan(SECTIONS) == folder
     assert plan(SECTIONS | {"optimizer": {"name": "adam"}}) != folder
     assert not folder.exists()
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [("classification", "f5440b2d"), ("ngrams", "ee4c5ad4"), ("text_pairs", "c9a7b58f")]
+)
+def test_an_interrupted_run_of_0_7_keeps_its_checkpoints(kind, name, tmp_path, caplog):
+    """The folder names are those of sparkdl 0.7.0. If a new key of [data] fails this test, add it to `NEWER_KEYS`."""
+    registry = Registry.at(str(tmp_path), "notes")
+    for each in (name, "0" * 8):
+        Path(registry.root, "work", each).mkdir(parents=True)
+    config = from_dict(KINDS[kind] | {"lake": {"path": "/lake", "partition": "day"}})
+    plan_checkpoints(config, registry, None, Manifest("day", "date", ()))
+    assert [path.name for path in Path(registry.root, "work").iterdir()] == [name]
+    assert "deleting the checkpoints" in caplog.text
 
 
 def test_an_interrupted_run_drops_its_checkpoints_if_a_key_that_selects_the_policy_is_removed(tmp_path):
