@@ -13,9 +13,9 @@ from urllib.parse import quote, unquote, urlsplit
 from sparkdl.errors import ConfigError
 from sparkdl.pretrained._extra import import_optional_module
 
-TIMEOUT_S = 10
-# Without a connection, the cache answers at once.
-RETRIES: dict[str, Any] = {"retry_on_status_codes": 429, "retry_on_exceptions": ()}
+# Like hf_hub_download, a request is retried only if the cache cannot answer instead.
+ONE_ATTEMPT: dict[str, Any] = {"timeout": 10, "max_retries": 0}
+RETRIES: dict[str, Any] = {"timeout": 60, "retry_on_status_codes": (408, 429, 500, 502, 503, 504)}
 CONFIG = "config.json"
 ADAPTER_CONFIG = "adapter_config.json"
 FIRST_FILES = (CONFIG, ADAPTER_CONFIG)  # every model has one of them
@@ -53,6 +53,9 @@ class HubModel:
         files = self._listing["files"]
         if files is not None and (filename not in files or self._failure is None):
             return filename in files
+        if files is not None:
+            with suppress(Exception):  # the listing had one attempt, and the Hub may have recovered
+                import_optional_module("huggingface_hub").hf_hub_download(self.name, filename, revision=self.commit)
         cached = self._look_up(filename, self.commit)
         if cached is None and filename != ADAPTER_CONFIG:  # None is neither a path nor the marker of a missing file
             self.gaps.append(filename)
@@ -95,9 +98,11 @@ class HubModel:
         cached = None
         with suppress(OSError, ValueError):
             cached = self._find_cached_listing()
-        options = RETRIES | ({"auth": login} if login else {}) | ({"max_retries": 0} if cached else {})
+        is_enough = cached and (cached["files"] or any(self.folder.glob(f"snapshots/{cached['commit']}/*.safetensors")))
+        options = (ONE_ATTEMPT if is_enough else RETRIES) | ({"auth": login} if login else {})
+        options["timeout"] = max(options["timeout"], _get_constants().HF_HUB_ETAG_TIMEOUT)
         try:  # HfApi.model_info would not wait out a rate limit
-            response = http.http_backoff("GET", url, headers=http.build_hf_headers(), timeout=TIMEOUT_S, **options)
+            response = http.http_backoff("GET", url, headers=http.build_hf_headers(), **options)
             http.hf_raise_for_status(response)
             info = response.json()
             listing = {"commit": info["sha"], "files": [file["rfilename"] for file in info["siblings"]]}

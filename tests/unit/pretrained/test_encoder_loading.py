@@ -22,6 +22,7 @@ from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.pretrained._extra import import_optional_module
 from sparkdl.pretrained.chat import ChatFormat
+from sparkdl.pretrained.source import ModelSource
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from tests.support.pretrained import GOLDEN, TEXTS, make_images
 
@@ -83,7 +84,7 @@ def hub(folder, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub):
+def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub, waits):
     with pytest.raises(ConfigError, match=r"'tiny/typo' .* not found"):
         pretrained.load("tiny/typo")
     hub.weight_bytes = 1000
@@ -114,6 +115,23 @@ def test_a_rate_limit_is_waited_out(hub, waits, limited):
     hub.answer = lambda method, path: re.match(limited, f"{method} {path}") and next(answers, None)
     assert pretrained.load("tiny/bert").revision == COMMIT
     assert max(waits) >= 40
+
+
+@pytest.mark.parametrize("status", [500, 503])
+def test_a_server_error_of_the_listing_is_waited_out(hub, waits, status):
+    answers = iter([(status, {})] * 2)
+    hub.answer = lambda method, path: "/api/models" in path and next(answers, None)
+    assert pretrained.load("tiny/bert").revision == COMMIT
+
+
+@pytest.mark.parametrize("has_listing", [True, False])
+def test_a_rate_limit_is_waited_out_if_only_the_configuration_is_cached(hub, waits, has_listing, tmp_path):
+    ModelSource("tiny/bert", None).read("config.json")
+    if not has_listing:
+        shutil.rmtree(tmp_path / "HF_ASSETS_CACHE")
+    answers = iter([(429, {"RateLimit": '"api";r=0;t=40'})] * 2)
+    hub.answer = lambda method, path: next(answers, None)
+    assert pretrained.load("tiny/bert").revision == COMMIT
 
 
 @pytest.mark.long
