@@ -357,6 +357,8 @@ class Encoder:
         configs.pop(ADAPTER_CONFIG, None)  # the weights include that adapter
         if isinstance(self.processor, Tokenizer):  # a stored encoder may have been trained without these options
             applied = {key: getattr(self.processor, key) for key in ("truncation_side", "split_special_tokens")}
+            if self.head == "texts" and getattr(self.net, "token_types", 0) > 1:  # a generic tokenizer omits them
+                applied["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
             configs[TOKENIZER_CONFIG] = configs[TOKENIZER_CONFIG] | applied
         elif self.head and self.processor.shorter_side is None:  # a regression never crops
             configs[PREPROCESSOR] = describe_stretching(self.processor, cast(ImageEncoder, self.net))

@@ -48,6 +48,7 @@ ARGUMENT_HINTS = {
     ),
     "pretrained": PRETRAINED_HINT,
     "target": "label=...",
+    "text": 'features=... for the column of texts, or spec={"text": ...} for columns of a file that must stay strings',
     "weight": 'spec={"weight": "column"}, with the name of a column of sample weights',
     "class_weight": 'loss={"name": "cross_entropy", "class_weights": [...]}, in the order of the classes',
     "weight_decay": 'optimizer={"weight_decay": ...}',

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -32,7 +32,7 @@ from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
 from sparkdl.defaults.sources import USER, Decision, Source
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
@@ -102,6 +102,11 @@ def resolve_arguments(
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)
+    if not isinstance(freeze, Iterable):
+        raise InvalidTypeError(
+            f"freeze must be patterns of parameter names; got {freeze!r}. To train only the head of a pretrained "
+            'encoder, pass freeze="*encoder*". To train everything, omit it.'
+        )
     patterns = [freeze] if isinstance(freeze, str) else list(freeze)
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]

@@ -127,6 +127,25 @@ def test_unsuitable_requests_are_explained(net, options, message):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("features", [["text"], ["text", "id"]])
+def test_freeze_true_names_a_pattern_that_trains_only_the_head(features):
+    with pytest.raises(TypeError, match=r'freeze="\*encoder\*"'):
+        fit(freeze=True)
+    specs = []
+    fit(features=features, freeze="*encoder*", on_start=specs.append)
+    assert specs[0].model.layout.num_trainable == (16 + 1) * len(specs[0].info.classes)
+
+
+def test_the_keyword_text_names_features():
+    with pytest.raises(TypeError, match="features="):
+        fit(text="text")
+
+
+def test_the_export_of_a_pair_model_asks_for_token_types(tmp_path):
+    fit(features=["text", "id"]).save_pretrained(tmp_path / "out")
+    assert "token_type_ids" in json.loads((tmp_path / "out/tokenizer_config.json").read_text())["model_input_names"]
+
+
 def test_pairs_are_read_together(tmp_path):
     words = ["card", "fee"]
     rows = pd.DataFrame([(f"my {a} is", f"the {b} has", a < b) for a in words for b in words] * 8, columns=[*"aby"])
