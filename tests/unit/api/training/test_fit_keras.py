@@ -111,6 +111,16 @@ def test_a_random_layer_is_named_with_the_remedy() -> None:
         read("random_flip")
 
 
+def test_a_flip_without_a_random_operator_is_named_with_the_remedy() -> None:
+    helper = pytest.importorskip("onnx.helper")
+    node = helper.make_node(
+        "ReverseSequence", ["x", "lengths"], ["y"], "model/random_flip/ReverseV2_ReverseSequence__9"
+    )
+    model = helper.make_model(helper.make_graph([node], "graph", [], []), producer_name="tf2onnx")
+    with pytest.raises(ValueError, match=r"got model/random_flip\. .*training=False"):
+        from_onnx(model)
+
+
 def test_a_recurrent_loop_names_the_remedy() -> None:
     with pytest.raises(ValueError, match="unroll=True"):
         read("gru")
