@@ -29,6 +29,8 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 RECORDS = read_records("registries.json")
 UPDATED = [kind for release, kind in RECORDS if release == PREVIOUS_RELEASE]
+# Of the older releases, the kinds that keep their own reading.
+SCORED = [key for key in RECORDS if GRID == "all" or key[0] == PREVIOUS_RELEASE or key[1] in ("tagging", "generation")]
 # One kind for each type of column whose stored statistics the data checks read. All kinds are updated without Spark.
 ON_SPARK = UPDATED if GRID == "all" else ["classification", "lora", "named_image_model", "tagging", "recommendation"]
 
@@ -69,7 +71,7 @@ def test_every_task_has_a_kind_and_every_kind_its_registry():
     assert {*UPDATED} == KINDS.keys() - UNRELEASED_PROGRAMS.keys()
 
 
-@pytest.mark.parametrize(("release", "kind"), RECORDS)
+@pytest.mark.parametrize(("release", "kind"), SCORED)
 def test_the_model_and_its_settings_are_unchanged(release, kind, restore):
     production = restore(release, kind).get_production_version()
     np.testing.assert_allclose(released_registries.score(kind), RECORDS[release, kind], rtol=1e-3, atol=1e-5)

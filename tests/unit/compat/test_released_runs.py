@@ -12,13 +12,23 @@ import pytest
 from sparkdl.apps.tabular import networks
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import released_runs
+from tests.support.draws import GRID
 from tests.support.quality import UNRELEASED_PROGRAMS
+from tests.support.quality_records import PREVIOUS_RELEASE
 from tests.support.releases import GOLDEN, read_records
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 CHECKPOINTS = read_records("checkpoints.json")
 JOURNALS = read_records("journals.json")
+
+
+def select_distinct(records):
+    """Return the keys of the records to run. Of releases with equal results, only the whole grid runs more than one."""
+    ordered = sorted(records, key=lambda key: key[0] == PREVIOUS_RELEASE)
+    return ordered if GRID == "all" else list({(key[1], repr(records[key])): key for key in ordered}.values())
+
+
 TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}  # the weights are in float64, but some inputs are in float32
 
 
@@ -49,7 +59,7 @@ def test_the_next_release_can_record_the_new_tasks(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
+@pytest.mark.parametrize(("release", "name"), select_distinct(CHECKPOINTS))
 def test_fit_continues_from_the_checkpoint(release, name, restore):
     folder = restore("checkpoints")
     (start,) = folder.glob("step-*")
@@ -62,7 +72,7 @@ def test_fit_continues_from_the_checkpoint(release, name, restore):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("release", "name"), JOURNALS)
+@pytest.mark.parametrize(("release", "name"), select_distinct(JOURNALS))
 def test_search_runs_only_the_remaining_trial(release, name, restore):
     trials = []
     model = released_runs.search(name, restore("journals"), trials.append).model
