@@ -14,7 +14,7 @@ from sparkdl.tasks.registry import BUILT_IN
 from tests.support import released_runs
 from tests.support.draws import GRID
 from tests.support.quality import UNRELEASED_PROGRAMS
-from tests.support.quality_records import PREVIOUS_RELEASE
+from tests.support.quality_records import FILES, PREVIOUS_RELEASE
 from tests.support.releases import GOLDEN, read_records
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -24,9 +24,10 @@ JOURNALS = read_records("journals.json")
 
 
 def select_distinct(records):
-    """Return the keys of the records to run. Of releases with equal results, only the whole grid runs more than one."""
-    ordered = sorted(records, key=lambda key: key[0] == PREVIOUS_RELEASE)
-    return ordered if GRID == "all" else list({(key[1], repr(records[key])): key for key in ordered}.values())
+    """Return the keys of the records to run. Of releases with equal results, the oldest and the last suffice."""
+    newest_first = [key for file in reversed(FILES) for key in records if key[0] == file["commit"]]
+    oldest = {(key[1], repr(records[key])): key for key in newest_first}.values()
+    return [key for key in records if GRID == "all" or key[0] == PREVIOUS_RELEASE or key in oldest]
 
 
 TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}  # the weights are in float64, but some inputs are in float32
