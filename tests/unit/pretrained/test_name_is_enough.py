@@ -110,7 +110,9 @@ def test_a_row_without_input_is_not_evaluated(named):
     assert sparkdl.compare([named, named], rows).rows == len(ROWS)
 
 
-@pytest.mark.parametrize("text", ["why", "my card has not arrived", "is 1/2 of the fee wrong?", "how to read data.csv?"])
+@pytest.mark.parametrize(
+    "text", ["why", "my card has not arrived", "is 1/2 of the fee wrong?", "how to read data.csv?"]
+)
 def test_one_string_is_one_text(classifier, text):
     np.testing.assert_array_equal(classifier.predict(text), classifier.predict([text]))
 
