@@ -35,7 +35,9 @@ UNNAMED = re.compile(r"_c\d+|__index_level_\d+__")
 FIRST_TEXT = re.compile("(?i)(query|question|premise|anchor|claim|search_term)(_?text)?|q_?text")
 PAIR_NAME = re.compile(rf"{FIRST_TEXT.pattern}|hypothesis|passage|(sentence|text|question)_?[12ab]")
 CATEGORY_NAME = re.compile("(?i)(question|claim|anchor)(_?text)?")  # also of a survey's items or a claim's type
-SECOND_TEXT = re.compile("(?i)(passage|context|paragraph|doc(ument)?|evidence|sentence|candidate|positive)(_?text)?")
+SECOND_TEXT = re.compile(
+    "(?i)(passage|article|context|paragraph|doc(ument)?|evidence|sentence|candidate|positive)(_?text)?"
+)
 MAX_CATEGORIES = 20
 UNSUPPORTED_COLUMNS = {  # beside chats
     **dict.fromkeys(("label", "kto_tag"), "preference labels are not supported, so every answer is learned"),

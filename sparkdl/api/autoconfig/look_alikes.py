@@ -41,9 +41,11 @@ MIN_AGREEMENT = 0.9  # beyond chance, with which a recurring item has the same t
 MIN_CLASS_ROWS = 5  # per label, on average, from which a classifier can be learned
 MAX_ORDERED_CLASSES = 64  # all arrangements of four words
 MOST_ROWS = 0.9  # share of the rows from which a tag is a field of every row
+NO_TAG = re.compile("(?i)[o0_-]|other|none|outside")
 MAX_NUMBERED_TAGS = 20
 MAX_CODES = 200  # of different lengths
 MAX_PRICE_LIKE_CODES = 50
+MAX_CODE_DIGITS = 4  # of a round number that is a code
 # These letters are always a currency, and those of the next list are more often a word or an abbreviation.
 MAJOR_CURRENCIES = re.compile("USD|EUR|GBP|JPY|CHF|CAD|AUD|CNY|INR")
 ABBREVIATIONS = re.compile("ALL|AMD|BSD|CHE|CHW|COU|CUP|CVE|MOP|SCR|SDG|SOS|SSP|STN|SVC|TOP|USN")
@@ -117,7 +119,7 @@ def _look_like_codes(labels: Collection[str]) -> bool:
     are_round = 2 * sum(bool(ROUND_PRICE.search(number)) for number in numbers) > len(numbers)
     is_abbreviation = ABBREVIATIONS.fullmatch(unit) is not None
     if len(numbers) <= MAX_PRICE_LIKE_CODES:
-        return is_abbreviation or not are_round
+        return not are_round or (is_abbreviation and max(map(len, numbers)) <= MAX_CODE_DIGITS)
     return is_abbreviation and not are_round and (len(numbers) <= MAX_CODES or len(set(map(len, numbers))) == 1)
 
 
@@ -152,15 +154,16 @@ def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
     """Return whether each tag is a fixed attribute of its item, such as the department of a product in a basket.
 
     Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences. Nor are
-    the fields of a record, such as the street of an address: a set of tags says nothing by a tag that every row has.
+    the fields of a record, such as the street of an address, which come in one order and are in nearly every row.
     """
     rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
     counts = Counter(tag for _, names in rows for tag in names)
     in_scheme = sum(count for tag, count in counts.items() if ENTITY_TAG.fullmatch(tag))
     if 2 * in_scheme > counts.total() or not NOUN_TAGS.isdisjoint(map(str.lower, counts)):
         return False
-    has_field = max(Counter(tag for _, names in rows for tag in set(names)).values()) > MOST_ROWS * len(rows)
-    if has_field or (have_word_order(items) and not _are_sorted(tags)):
+    rows_by_tag = Counter(tag for _, names in rows for tag in set(names))
+    fields = [tag for tag, count in rows_by_tag.items() if count > MOST_ROWS * len(rows)]
+    if any(map(NO_TAG.fullmatch, fields)) or (bool(fields) if _are_sorted(tags) else have_word_order(items)):
         return False
     # Tags that were sorted on their own no longer stand beside their items.
     return _is_lookup(rows) or (len(counts) > 2 and all(sorted(names) == list(names) for _, names in rows))

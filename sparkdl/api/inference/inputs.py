@@ -42,10 +42,11 @@ log = logging.getLogger(__name__)
 
 PATH = re.compile(r"[/\\*]|\.\w+$")  # a folder, a pattern or an extension
 MIN_SENTENCE_WORDS = 4  # from which a string is a text, even with such signs
-FILE_ENDINGS = "|".join([*EXTENSIONS, *COMPRESSIONS, "txt|xls[xmb]?|ods|feather|arrow|pq|zip|xz"])
+FILE_ENDINGS = "|".join([*EXTENSIONS, *COMPRESSIONS, "txt|xls[xmb]?|ods|feather|arrow|pq"])
 DATA_FILE = re.compile(rf"(?i).*\S\.({FILE_ENDINGS})")
-# A URL, an absolute or explicitly relative path, or one line that ends like a folder.
-CERTAIN_PATH = re.compile(r"\w+:[/\\]|[/~]|\.\.?[/\\]|.*\w[/\\]\*?\Z")
+# A URL, an absolute or explicitly relative path, or one line that starts in a folder and ends like a file or a folder.
+CERTAIN_PATH = re.compile(rf"(?i)\w+:[/\\]|[/~]|\.\.?[/\\]|\S+[/\\].*(\w[/\\]\*?|\.({FILE_ENDINGS}|zip|xz))\Z")
+PATH_LIKE = re.compile(r"[^?!,]*\w[/\\][^?!,]*[\w/*]|.*\w\.[a-zA-Z]\w{1,6}")
 
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
@@ -95,9 +96,8 @@ def is_one_text(x: Any, info: DataInfo) -> bool:
     kind = info.spec.columns.get(info.spec.features[0])
     if not (isinstance(x, str) and isinstance(kind, Text | Chat)) or os.path.exists(x) or CERTAIN_PATH.match(x):
         return False
-    # A prompt may well end with the name of a file.
-    is_file = DATA_FILE.fullmatch(x) and (isinstance(kind, Text) or re.match(r"\S+[/\\]", x))
-    if is_file or os.path.isdir(os.path.dirname(x)):
+    # A language model's prompt may well end with the name of a file.
+    if (isinstance(kind, Text) and DATA_FILE.fullmatch(x)) or os.path.isdir(os.path.dirname(x)):
         return False
     words = len(x.split())
     return words >= MIN_SENTENCE_WORDS or (not PATH.search(x) and (words > 1 or is_finished(info)))
@@ -106,6 +106,10 @@ def is_one_text(x: Any, info: DataInfo) -> bool:
 def is_pair(value: Any) -> bool:
     """Return whether a value is a list or a plain tuple of two texts. Rows and named tuples are matched by name."""
     return type(value) in (list, tuple) and len(value) == 2 and all(isinstance(each, str | None) for each in value)
+
+
+def _may_be_sentence(x: Any) -> bool:
+    return isinstance(x, str) and len(x.split()) >= MIN_SENTENCE_WORDS and "://" not in x and not os.path.exists(x)
 
 
 def _list_values(x: Any, info: DataInfo) -> Any:
@@ -118,8 +122,10 @@ def _list_values(x: Any, info: DataInfo) -> Any:
             log.warning("two strings are read as one pair of %r and %r. Pass a list of pairs", *info.spec.features)
         if all(map(is_pair, pairs)):
             return pa.table({name: [pair[i] for pair in pairs] for i, name in enumerate(info.spec.features)})
-    if is_one_text(x, info) and (DATA_FILE.fullmatch(x) or re.fullmatch(r"[^?!,]*\w[/\\][^?!,]*\w", x)):
+    if is_one_text(x, info) and PATH_LIKE.fullmatch(x):
         log.warning("no such path exists, so %.80r is read as a text. Pass texts in a list, and paths as a Path", x)
+    elif isinstance(kinds[0], Text | Chat) and _may_be_sentence(x) and not is_one_text(x, info):
+        log.warning("%.80r is read as a path. To score it as a text, pass it in a list", x)
     if (
         is_one_text(x, info)
         or (isinstance(kinds[0], Chat) and is_message(first))

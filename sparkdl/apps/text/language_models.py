@@ -67,7 +67,7 @@ def choose_prompt_format(spec: DataSpec, source: sources.Source) -> DataSpec:
     if spec.label and [is_text(field.type) for field in source.get_fields(names)][:1] == [True]:
         rows = source.sample_rows([field.name for field in source.get_fields(names)], FORMAT_ROWS)
         chats = [chat for row in rows if (chat := parse_chat(row[0]))]
-        if chats and sum(map(awaits_answer, chats)) < MOST_ROWS * len(rows):
+        if chats and sum(map(awaits_answer, chats)) < MOST_ROWS * len(chats):
             log.warning("column %r: %s", names[0], QUOTED_CHAT)
             chosen = "text"
         elif not chats and not any(MARKUP.match(row[0].strip()) or parse_chat(str(row[-1])) for row in rows):

@@ -26,7 +26,7 @@ def find_masks(paths: Sequence[str], read: Callable[[str], bytes]) -> tuple[set[
 
     Paths are grouped by their mask keywords, such as "mask" or "gt". A group holds masks if its files pair with photos
     by path. Barcodes and drawings also have far fewer distinct pixel values than photos, so that sign counts only if
-    the files are named after single photos, or if the keyword stands alone and has no other meaning.
+    the files are named after single photos, or if the name cannot be a class, as "face_mask" can.
     """
     groups = defaultdict(list)
     for path in sorted(paths):
@@ -50,7 +50,9 @@ def find_masks(paths: Sequence[str], read: Callable[[str], bytes]) -> tuple[set[
         is_alone = not SPLIT_WORD.sub("", remove_roles(keywords)).strip()
         twins = [stem for path in group if stems[stem := remove_roles(get_stem(path))] == 1]
         pairs = sum(is_alone or not stem.isdigit() for stem in twins)
-        return 4 * pairs >= len(group) or (is_alone and not EVERYDAY_WORD.search(keywords))
+        mirrored = sum(remove_roles(posixpath.splitext(path)[0]) in folders for path in group)
+        may_be_class = EVERYDAY_WORD.search(keywords) or (not is_alone and keywords.endswith("mask/"))
+        return 4 * max(pairs, mirrored) >= len(group) or not may_be_class
 
     masks: set[str] = set()
     look_alikes: set[str] = set()

@@ -117,6 +117,10 @@ def departments(rng, x, **_):
     return [[DEPARTMENTS[int(str(item).split()[-1]) % len(DEPARTMENTS)] for item in items] for items in x]
 
 
+def mostly_one_department(rng, x):
+    return [[tag if tag in DEPARTMENTS[:2] else DEPARTMENTS[2] for tag in row] for row in departments(rng, x)]
+
+
 def add_up(rng, x):
     return [sum(row[-4:]) + rng.normal() for row in x]
 

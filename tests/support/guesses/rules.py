@@ -388,6 +388,7 @@ TASKS = {
         },
         leaves={
             "departments": table(departments, x=baskets()),
+            "a popular department": table(inputs.mostly_one_department, x=baskets()),
             "departments in a table": table(departments, x=baskets(), age=noise),
             "departments of item ids": table(departments, x=baskets(int)),
             "departments of a large catalog": table(departments, x=baskets(catalog=10**7)),
@@ -487,6 +488,9 @@ LAYOUTS = {
         r"^classification of 2",
         takes={
             "masks": drawings_among_photos("{cat,dog}/#.png", "masks/#.png", label="label"),
+            "per class": drawings_among_photos("{cat,dog}/#.png", "{cat,dog}_masks/#.png", label="label"),
+            "inside classes": drawings_among_photos("{cat,dog}/#.png", "{cat,dog}/labels/#.png", label="label"),
+            "of lesions": drawings_among_photos("{cat,dog}/#.png", "lesion_masks/#.png", label="label"),
             "mirrored": drawings_among_photos("images/{cat,dog}/#.png", "masks/{cat,dog}/#.png", label="label"),
             "named after photos": drawings_among_photos(
                 "cat/c#.png dog/d#.png", "pet_labels/{c,d}#.png", label="label"

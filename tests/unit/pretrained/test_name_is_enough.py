@@ -110,8 +110,11 @@ def test_a_row_without_input_is_not_evaluated(named):
     assert sparkdl.compare([named, named], rows).rows == len(ROWS)
 
 
+NOT_PATHS = ["win a prize at http://example.org/", "I cannot open the invoice.zip"]
+
+
 @pytest.mark.parametrize(
-    "text", ["why", "my card has not arrived", "is 1/2 of the fee wrong?", "how to read data.csv?"]
+    "text", ["why", "my card has not arrived", "is 1/2 of the fee wrong?", "how to read data.csv?", *NOT_PATHS]
 )
 def test_one_string_is_one_text(classifier, text):
     np.testing.assert_array_equal(classifier.predict(text), classifier.predict([text]))

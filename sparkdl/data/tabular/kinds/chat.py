@@ -33,8 +33,8 @@ QUOTED_CHAT = (
 )
 SECOND_ANSWER = (
     'the chat already ends with a message of the role "assistant", so the label is learned as a second answer. If '
-    "the label is a rating, omit label= and exclude= its column. To predict the rating, write each chat as a string, "
-    'and set model.prompt_format to "text".'
+    "the label is a rating, omit label=, and list its column in exclude=. To predict the rating, write each chat as a "
+    'string, and set model.prompt_format to "text".'
 )
 
 
