@@ -1,4 +1,4 @@
-"""`transform(df)` is `df` with more columns, for random queries, also if shuffle files are lost.
+"""`transform(df)` is `df` with more columns, for random queries. `losing_queries.py` also deletes shuffle files.
 
 The reference is the same model as a plain UDF. An order counts if the query defines one, and a partitioning if the
 query asks for one.
@@ -19,7 +19,6 @@ import sparkdl
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data import DataSpec, Text
 from sparkdl.data.row_cost import RowCost
-from tests.support.lost_shuffles import RETRY_CHECK, ShuffleLoss
 
 pytestmark = pytest.mark.versions
 
@@ -113,20 +112,9 @@ def check(query, actual, expected):
         np.testing.assert_allclose(actual.prediction, expected.prediction, rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.parametrize("seed", range(2 * len(STEPS)))
-def test_transform_equals_a_plain_udf(spark, rows, model, seed, tmp_path):
+@pytest.mark.parametrize("seed", range(len(STEPS)))
+def test_transform_equals_a_plain_udf(rows, model, seed):
     query = compose(rows, seed)
-    expected = collect(query.df.withColumn("prediction", model.predict_udf()("text")))
     scored = model.transform(query.df)
     assert scored.columns == [*query.df.columns, "prediction"]
-    if seed < len(STEPS):
-        check(query, collect(scored), expected)
-        return
-    loss = ShuffleLoss(spark, tmp_path / "loss", tasks=1)
-    spark.conf.set(RETRY_CHECK, "false")  # as before Spark 4.3, which aborts some jobs instead of changing their rows
-    try:
-        actual = collect(scored.mapInArrow(loss, scored.schema))
-    finally:
-        spark.conf.unset(RETRY_CHECK)
-    assert loss.count == 1
-    check(query, actual, expected)
+    check(query, collect(scored), collect(query.df.withColumn("prediction", model.predict_udf()("text"))))

@@ -1,4 +1,4 @@
-"""A fit whose shuffle files are lost learns each row once, or fails with a clear error."""
+"""A fit whose shuffle files are lost learns each row once, or fails with a clear error. See test_lost_shuffles.py."""
 
 import os
 
@@ -14,8 +14,6 @@ from sparkdl.data.spark import _writing, parallelism
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError
 from tests.support.lost_shuffles import RETRY_CHECK, ShuffleLoss, delete_shuffle_files
-
-pytestmark = pytest.mark.versions
 
 ROWS = 800
 SHARDS = 6
