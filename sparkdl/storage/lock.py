@@ -30,7 +30,7 @@ POLL_S = 0.25
 
 
 class LockHeldError(ConfigError):
-    """Another job that is still running holds a lock."""
+    """A lock cannot be acquired, because a running job holds it."""
 
 
 class Lock:

@@ -99,7 +99,7 @@ class MlflowModel:
 
 
 def _is_called_by_spark_udf() -> bool:
-    """Return whether the caller is the function of `mlflow.pyfunc.spark_udf`, which MLflow does not tell a model."""
+    """Return whether `mlflow.pyfunc.spark_udf` is on the call stack. MLflow gives a model no other sign of that."""
     frames = (frame for frame, _ in traceback.walk_stack(None))
     callers = {(frame.f_globals.get("__name__"), frame.f_code.co_name) for frame in frames}
     return ("mlflow.pyfunc", "udf") in callers
