@@ -56,3 +56,7 @@ def test_tiers_can_be_named(project):
 def test_a_failure_ends_the_run(project, failing):
     code, targets = run(project, failing=failing)
     assert (code, targets[-1]) == (2, failing)
+
+
+def test_all_runs_the_remaining_tiers_after_a_failure_and_fails(project):
+    assert run(project, "--all", failing="test-long") == (2, [f"{target} all" for target in ALWAYS + NIGHTLY])
