@@ -64,20 +64,21 @@ def compare(before, after, declared):
     changed = []
     faults = 0
     for name, result in after.items():
-        old = before.get(name, result)
+        old = before[name]
         if "error" in result:
             lines.append(f"FAILED      {name}\n{result['error']}")
             faults += 1
-        elif "error" in old:
-            lines.append(f"not at base {name}: {old['error'].splitlines()[-1][:150]}")
         elif old != result:
-            parts = " and ".join(part for part in result if result[part] != old[part])
+            if "error" in old:
+                difference = f"fails at the base with {old['error'].splitlines()[-1][:150]}"
+            else:
+                difference = "other " + " and ".join(part for part in result if result[part] != old[part])
             reason = next((reason for pattern, reason in declared.items() if fnmatchcase(name, pattern)), None)
             if reason is None:
-                lines.append(f"UNDECLARED  {name}: other {parts}")
+                lines.append(f"UNDECLARED  {name}: {difference}")
                 faults += 1
             else:
-                lines.append(f"declared    {name}: other {parts} ({reason})")
+                lines.append(f"declared    {name}: {difference} ({reason})")
                 changed.append(name)
     return lines, changed, faults
 

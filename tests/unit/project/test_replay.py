@@ -12,8 +12,10 @@ from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.strategies import STRATEGIES
 from sparkdl.tasks.registry import BUILT_IN
+from sparkdl.versions import tomllib
 from tests.support import quality
 from tests.support.history import commit_all, find_commit, run_git
+from tests.support.quality_records import PREVIOUS_RELEASE
 from tests.support.replay import __main__ as replay
 from tests.support.replay import fits
 from tests.support.spark_processes import ROOT, environment
@@ -39,18 +41,22 @@ def test_every_kind_of_column_has_a_fit(tmp_path, monkeypatch):
     assert kinds == {kind for name, kind in KINDS.items() if name != "padded_tensor"}  # which needs PyTorch
 
 
-def test_only_declared_differences_and_new_fits_are_accepted():
+def test_only_declared_differences_are_accepted():
     other = SAME | {"predictions": "c"}
     before = {"same": SAME, "a/declared": SAME, "undeclared": SAME, "new": ERROR, "a/broken": SAME}
     after = {"same": SAME, "a/declared": other, "undeclared": other, "new": SAME, "a/broken": ERROR}
     lines, changed, faults = replay.compare(before, after, {"a/*": "a reason"})
-    assert (changed, faults) == (["a/declared"], 2)
+    assert (changed, faults) == (["a/declared"], 3)
     assert [" ".join(line.split()) for line in lines] == [
         "declared a/declared: other predictions (a reason)",
         "UNDECLARED undeclared: other predictions",
-        "not at base new: TypeError: no such option",
+        "UNDECLARED new: fails at the base with TypeError: no such option",
         "FAILED a/broken Traceback TypeError: no such option",
     ]
+
+
+def test_the_base_is_the_last_release():
+    assert tomllib.loads((ROOT / replay.SETTINGS).read_text())["release"] == PREVIOUS_RELEASE
 
 
 @pytest.mark.parametrize("declared", [{"strategy/typo": "a reason"}, {"strategy/*": " "}, {"task/*": True}])
