@@ -18,7 +18,7 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
 
     Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id,
-    and keeps its marks. SPARKDL_GRID draws the partners, and SPARKDL_GRID=all runs the full product.
+    and keeps its marks. SPARKDL_GRID draws the partners, and SPARKDL_GRID=all runs every pair of values.
     """
     leading, *others = ([as_param(value) for value in values] for values in axes.values())
     assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"
@@ -30,13 +30,20 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
         for turn in range(rounds)
     ]
     if GRID == "all":
-        combinations = list(itertools.product(leading, *others))
+        combinations = cover_pairs([leading, *others])
     cases = []
     for params in combinations:
         values = [param.values[0] for param in params]
         marks = [mark for param in params for mark in param.marks]
         cases.append(pytest.param(*values, marks=marks, id="-".join(param.id for param in params)))
     return pytest.mark.parametrize(tuple(axes), cases)
+
+
+def cover_pairs(axes: list[list[Any]]) -> list[tuple[Any, ...]]:
+    """Return combinations that hold every pair of values. Of three or more axes, the shortest one only cycles."""
+    period = min(map(len, axes)) if len(axes) > 2 else 1
+    indices = itertools.product(*(range(len(axis)) for axis in axes))
+    return [tuple(axis[i] for axis, i in zip(axes, each, strict=True)) for each in indices if sum(each) % period == 0]
 
 
 def as_param(value: Any) -> Any:

@@ -43,10 +43,20 @@ def pytest_collection_modifyitems(config, items):
         for item in {*cases} - {*draw_cases(cases, math.ceil(len(cases) / 3), salt=test)}:
             item.add_marker(pytest.mark.long)
     listed = read_nightly_list(config.rootpath)
+    if "not nightly" in config.option.markexpr:
+        require_kept_cases(listed, {item.nodeid for item in items})
     for item in items:
         names = {item.nodeid, item.nodeid.partition("[")[0], item.nodeid.partition("::")[0]}
         if item.get_closest_marker("long") and names & listed and not any(f"!{name}" in listed for name in names):
             item.add_marker(pytest.mark.nightly)
+
+
+def require_kept_cases(listed, collected):
+    """Fail if a case that the list keeps in every run has another id now, which would make it nightly in silence."""
+    tests = {name.partition("[")[0] for name in collected}
+    for name in (line[1:] for line in listed if line.startswith("!") and "[" in line):
+        if name not in collected and name.partition("[")[0] in tests:
+            raise pytest.UsageError(f"A line of .ci/nightly must name an existing case; got {name}. Correct its id.")
 
 
 def read_nightly_list(root):

@@ -1,5 +1,7 @@
 """Every test runs in exactly one of the quick and the long tier, and a list makes long tests nightly."""
 
+import itertools
+import math
 import re
 import subprocess
 import sys
@@ -71,6 +73,26 @@ def test_combinations_follow_the_draw(monkeypatch):
     for first, again, other, whole in zip(*map(draw, ["1", "1", "2", "all"]), strict=True):
         assert first == again != other
         assert (len({*first}), len({*whole})) == (6, 30)
+
+
+@pytest.mark.parametrize("sizes", [(5, 3), (5, 4, 3), (4, 2, 3), (5, 3, 4, 2)])
+def test_the_whole_grid_holds_every_pair_of_values(sizes):
+    combinations = rotation.cover_pairs([list(range(size)) for size in sizes])
+    for a, b in itertools.combinations(range(len(sizes)), 2):
+        assert len({(each[a], each[b]) for each in combinations}) == sizes[a] * sizes[b]
+    assert len(combinations) == math.prod(sizes) // (min(sizes) if len(sizes) > 2 else 1)
+
+
+def test_a_kept_case_that_was_renamed_is_an_error(tmp_path):
+    (tmp_path / "test_mixed.py").write_text(TESTS)
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci/nightly").write_text("test_mixed.py\n!test_mixed.py::test_sampled[gone]\n")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "--collect-only", "-m", "not nightly"]
+    env = environment(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=300)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "test_sampled[gone]" in done.stderr
 
 
 def test_a_package_selects_its_folder_and_the_files_that_use_it(tmp_path):
