@@ -111,14 +111,18 @@ test-quality: spark-env ## compare the errors of default fits with those of each
 coverage: export COVERAGE_PROCESS_START := $(CURDIR)/pyproject.toml
 coverage: export COVERAGE_FILE := $(CURDIR)/out/coverage/data
 coverage: env ## measure the lines that .ci/run's tests reach; TIERS="test-long" selects other targets
+	@bash .ci/heavy_packages
 	@rm -rf out/coverage && mkdir -p out/coverage
 	@status=0; $(MAKE) --no-print-directory -k $(TIERS) || status=$$?; \
-	$(BIN)/coverage combine --quiet && $(BIN)/coverage report && $(BIN)/coverage html --quiet -d out/coverage/html; \
+	$(BIN)/coverage combine --quiet && $(BIN)/coverage report && $(BIN)/coverage html --quiet -d out/coverage/html && \
 	exit $$status
 
+# Without AVX-512, `make test` already runs with AVX2 only.
+test-rounding: export SPARKDL_GRID :=
 test-rounding: ## run the numerical quick tests with AVX2 only, and without compiled kernels
-	@$(MAKE) --no-print-directory test CPU=avx2 ARGS="$(NOT_NUMERICAL:%=--ignore tests/unit/%)"
-	@$(MAKE) --no-print-directory test CPU=numpy ARGS="$(NOT_NUMERICAL:%=--ignore tests/unit/%)"
+	@for cpu in $$(grep -qs avx512f /proc/cpuinfo && echo avx2) numpy; do \
+	    $(MAKE) --no-print-directory test CPU=$$cpu ARGS="$(NOT_NUMERICAL:%=--ignore tests/unit/%)" || exit; \
+	done
 
 test-notebooks: spark-env ## run the notebooks; one skips without .ci/heavy_packages
 	@$(PYTEST) --dist load -o testpaths=tests/notebooks $(ARGS)

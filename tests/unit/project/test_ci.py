@@ -49,7 +49,7 @@ def test_all_runs_every_tier_with_every_combination(project):
 
 def test_tiers_can_be_named(project):
     assert run(project, "versions", "fixed") == (0, ["test-versions", "test-fixed"])
-    assert run(project, "version") == (2, [])
+    assert run(project, "version") == run(project, "quick checks") == (2, [])
 
 
 @pytest.mark.parametrize("failing", ["run", "check", "test-fixed"])
