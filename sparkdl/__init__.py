@@ -17,11 +17,11 @@ __version__ = "0.9.0"
 
 if TYPE_CHECKING:
     from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
+    from sparkdl.api.importing.loading import from_pretrained
     from sparkdl.api.inspection.comparison import compare
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
-    from sparkdl.apps.text.hub_models import from_pretrained
     from sparkdl.data import DataSpec
     from sparkdl.planner import plan
     from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
@@ -63,7 +63,7 @@ _HOMES = {
     "backtest": "sparkdl.apps.forecasting.backtest",
     "compare": "sparkdl.api.inspection.comparison",
     "fit": "sparkdl.api",
-    "from_pretrained": "sparkdl.apps.text.hub_models",
+    "from_pretrained": "sparkdl.api.importing.loading",
     "get_partial_result": "sparkdl.train.interrupt",
     "load": "sparkdl.api",
     "plan": "sparkdl.planner",

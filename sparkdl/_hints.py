@@ -15,6 +15,7 @@ R = TypeVar("R")
 
 TYPO_CUTOFF = 0.8
 WITHOUT = "the call without it, because"
+OTHER_WAY = "To score a network that sparkdl cannot import, use Spark's pyspark.ml.functions.predict_batch_udf."
 
 
 def spell_hints(groups: Mapping[str, str]) -> dict[str, str]:
@@ -60,6 +61,7 @@ LOADING_KEYWORDS = ENCODING_KEYWORDS | spell_hints(
         "num_labels id2label label2id problem_type": "sparkdl.fit(data, name, label=...), which trains a new head",
         "task": f"{WITHOUT} the model's head decides the task",
         "aggregation_strategy grouped_entities": f"{WITHOUT} predict_labels groups the words of each entity",
+        "shape input_shape scale mean std resize": 'the preprocessing as a dict, as in spec={"shape": ...}',
         "model model_name": "the name as the first argument",
         "max_new_tokens temperature top_k": "model.with_generation(...) or model.predict_top_k(...) after loading",
     }

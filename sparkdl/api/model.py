@@ -1060,7 +1060,15 @@ def load(
         >>> sparkdl.load("sides").classes
         ('left', 'right')
     """
+    if is_torch_module(path):
+        raise InvalidTypeError(
+            "load takes the folder of a saved model; got a module. Call sparkdl.from_pretrained(module)."
+        )
     path = resolve_read_path(os.fspath(path))
+    if is_onnx_file(path):
+        raise ModelFormatError(
+            f"load takes the folder of a saved model; got {path}. Call sparkdl.from_pretrained(path)."
+        )
     state = load_model(resolve_filesystem(path), path, layers, losses)
     info = restore_encoders(parse_data_info(state.data, path), state.encoders)
     metrics = state.metrics
@@ -1091,6 +1099,11 @@ def load(
         verdict=verdict,
         settings=settings,
     )
+
+
+def is_onnx_file(path: str) -> bool:
+    """Return whether a path has the extension of ONNX files, and is not a folder."""
+    return path.lower().endswith(".onnx") and not identify(resolve_read_path(path)).entries
 
 
 def parse_data_info(data: Any, path: str) -> DataInfo:

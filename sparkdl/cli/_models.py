@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
+from sparkdl.api.model import is_onnx_file
 from sparkdl.cli.command import parse_columns
 from sparkdl.data import DataFiles
 from sparkdl.errors import ConfigError
@@ -30,11 +31,11 @@ def add_model_arguments(parser: argparse.ArgumentParser, *, nargs: str | None = 
 
 
 def open_model(path: str, features: Sequence[str] | None) -> sparkdl.TrainedModel:
-    """Load a saved or a transformers model. "org/name" is a Hub name unless the folder "org" exists."""
+    """Load a saved, transformers or ONNX model. "org/name" is a Hub name unless the folder "org" exists."""
     parent = posixpath.dirname(path)
     is_name = HUB_NAME.fullmatch(path) and not (os.path.exists(parent) or resolve_filesystem(parent).exists(parent))
     folder = resolve_read_path(path)
-    if is_name or is_transformers_folder(resolve_filesystem(folder), folder):
+    if is_name or is_onnx_file(path) or is_transformers_folder(resolve_filesystem(folder), folder):
         return sparkdl.from_pretrained(path, features)
     if features:
         raise ConfigError(f"--features applies to a finished model; {path} names its own columns. Remove the option.")

@@ -642,6 +642,12 @@ def add_guesses(spec: DataSpec, **options: Any) -> DataSpec:
     return replace(spec, **options, _guessed=(*spec._guessed, *options))
 
 
+def decode_like_torchvision(spec: DataSpec) -> DataSpec:
+    """Return a copy of `spec` whose images get exactly the pixels of torchvision's `Resize` and `CenterCrop`."""
+    options = spec.reading._replace(reduces_jpegs=False, crops_after_resizing=True)
+    return replace(spec, _stored=_StoredOptions(spec.defaults_version, options))
+
+
 def list_guesses(spec: DataSpec) -> tuple[str, ...]:
     """Return the names of the options that `add_guesses` has set in `spec`."""
     return spec._guessed
@@ -676,7 +682,8 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     for name in unset:
         del table[name]  # which keeps the model readable by releases without these keys
     replaced = {"replaces_task": True} if spec.replaces_task else {}
-    return {"spec": table, "omitted": omitted, "reading": spec.reading._asdict(), **replaced}
+    reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
+    return {"spec": table, "omitted": omitted, "reading": reading, **replaced}
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:

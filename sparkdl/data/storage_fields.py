@@ -52,6 +52,7 @@ class StorageField:
         pads: Whether lists are padded or cut at their start to fit `shape`.
         crop_fraction: Share of each side that is kept of a resized image.
         reduces_jpegs: Whether large JPEG files are decoded at a reduced size.
+        crops_after_resizing: Whether a whole image is resized before its center is cropped.
         pixel_range: The values that become black and white in image files of more than 8 bits.
         payloads: What the shards store instead of an image's pixels: "originals" for random crops, or "files" where
             those are smaller.
@@ -72,6 +73,7 @@ class StorageField:
     pads: bool = dataclasses.field(default=False, kw_only=True)
     crop_fraction: float = dataclasses.field(default=1.0, kw_only=True)
     reduces_jpegs: bool = dataclasses.field(default=False, kw_only=True)
+    crops_after_resizing: bool = dataclasses.field(default=False, kw_only=True)
     pixel_range: PixelRange | None = dataclasses.field(default=None, kw_only=True)
     payloads: Literal["none", "files", "originals"] = dataclasses.field(default="none", kw_only=True)
     # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
@@ -86,7 +88,7 @@ class StorageField:
     def view(self) -> ImageView:
         """How images or masks are fitted to `shape`."""
         size = (self.shape[0], self.shape[1]) if self.shape else None
-        decoding = self._is_legacy, self.reduces_jpegs, self.pixel_range
+        decoding = self._is_legacy, self.reduces_jpegs, self.pixel_range, self.crops_after_resizing
         return ImageView(size, self.channels, self.resize, self.crop_fraction, *decoding)
 
     @property

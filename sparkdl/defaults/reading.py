@@ -32,6 +32,8 @@ class ReadingOptions(NamedTuple):
             invalid.
         preserves_images: Whether images of more than 8 bits share one pixel range, the palettes and edges of masks are
             checked, and images are not cropped for regression.
+        crops_after_resizing: Whether a whole image is resized before its center is cropped, as in torchvision. No
+            version sets it, because resizing only the center is faster.
     """
 
     adapts_encodings: bool = False
@@ -51,6 +53,7 @@ class ReadingOptions(NamedTuple):
     splits_amounts: bool = False
     forgives_guesses: bool = False
     preserves_images: bool = False
+    crops_after_resizing: bool = False
 
 
 READING = VersionTable(

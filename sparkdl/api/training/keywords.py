@@ -72,6 +72,8 @@ def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:
 def merge_training(training: Training | Mapping[str, Any] | None, **keywords: int | None) -> Training:
     """Return the training options with those `keywords` that are not None. Raise ConfigError for a conflict."""
     given = {name: value for name, value in keywords.items() if value is not None}
+    if given.get("epochs") == 0:
+        raise ConfigError("epochs must be at least 1; got 0. To score without training, call sparkdl.from_pretrained.")
     checked = resolve_training_options(given)
     merged = apply_defaults(resolve_training_options(training), **{name: getattr(checked, name) for name in given})
     for name, value in given.items():

@@ -5,19 +5,16 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Literal, cast
 
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._hints import LOADING_KEYWORDS, explain_unsupported_keywords
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.features import is_pair_model
 from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, OPEN, PAIR
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
@@ -44,7 +41,6 @@ from sparkdl.tasks.registry import attach_task, choose_task
 PRETRAINING = re.compile(r"(Model|ForMaskedLM|ForPreTraining)$")  # the classes without the head of a task
 
 
-@explain_unsupported_keywords(LOADING_KEYWORDS)
 def from_pretrained(
     name: str | os.PathLike[str],
     features: str | Sequence[str] | None = None,
@@ -54,37 +50,7 @@ def from_pretrained(
     max_length: int = 0,
     prompt_format: Literal["text", "chat"] | None = None,
 ) -> TrainedModel:
-    """Load a finished classifier of texts or images, a tagger, a reranker or a language model of transformers.
-
-    The probabilities are those of transformers' `pipeline`. A reranker has one output, the probability of a match.
-    A language model generates greedy answers; see `TrainedModel.with_generation`.
-    A model without a head predicts embeddings. A row whose inputs are all null gets no prediction.
-
-    Args:
-        name: A name on the Hugging Face Hub, or a folder, locally or on a store.
-        features: The column of texts, lists of words, chats or image files, or two columns of texts for a pair.
-            By default, each call reads "text" (and "text_pair"), "image" or "prompt", or else the only suitable column.
-        label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
-            language model it defaults to none, so that the chats hold their own answers.
-        revision: Branch, tag or commit on the Hub. Defaults to the main branch.
-        max_length: Token count at which a text is truncated, or of a tagger's windows. 0 means the model's limit.
-        prompt_format: For a language model, "text" reads every string as it is written, and "chat" parses a string
-            that holds a list of messages. By default, only a string that quotes a transcript is kept as text.
-
-    Returns:
-        A model with the checkpoint's class names. To train it further, pass it to `fit` as `weights`.
-
-    Raises:
-        ConfigError: If the model is unknown or unsupported, or the features do not suit it.
-
-    Example:
-        >>> import sparkdl
-        >>> model = sparkdl.from_pretrained("dslim/bert-base-NER")  # doctest: +SKIP
-        >>> model.predict_labels(["Ada lives in Rome"])[0][1]["text"]  # doctest: +SKIP
-        'Rome'
-    """
-    with suppress(ImportError):  # a scoring service may lack PySpark
-        EXPORTERS["pipelines"]()
+    """Load a model of transformers by its name or its folder. `sparkdl.from_pretrained` describes the arguments."""
     model = _load_finished_model(os.fspath(name), features, label, revision, max_length, prompt_format)
     return model if features else replace(model, data=replace(model.data, detected={OPEN: True}))
 

@@ -93,7 +93,7 @@ def build_data_info(
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
-        preprocess = _build_channel_normalizer(spec, spec.mean, spec.std, shape)
+        preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)
     if packing.features.kind == "table":
         preprocess = _fit_tabular_encoder(packing, stats, preprocess, value_counts)
         shape = preprocess.shape
@@ -200,7 +200,7 @@ def _sum_checksums(handles: Sequence[ShardHandle]) -> str:
     return f"{train % 2**64:016x}-{valid % 2**64:016x}"
 
 
-def _build_channel_normalizer(
+def build_channel_normalizer(
     spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape
 ) -> Preprocess:
     """Create the preprocessing for known per-channel means and standard deviations."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,6 +15,7 @@ from sparkdl.limits import explain_memory_error
 Source = bytes | Array  # the content of an image file, or uint8 pixels (H, W, C)
 BILINEAR = 2  # Pillow's number of the filter
 ANY_RANGE = (0.0, 1.0)
+MIN_KEPT_SHARE = 0.01  # of an image that is resized whole before it is cropped, which bounds its memory
 
 
 class Box(NamedTuple):
@@ -54,6 +55,7 @@ class ImageView:
         legacy: Whether files are decoded by the rules of sparkdl 0.2.0 and earlier.
         reduces: Whether a JPEG file is decoded at 1/2, 1/4 or 1/8 of its size if that leaves enough pixels.
         pixel_range: The values that become black and white in files of more than 8 bits.
+        crops_after_resizing: Whether the whole image is resized before its center is cropped, as in torchvision.
     """
 
     size: Size | None
@@ -63,6 +65,7 @@ class ImageView:
     legacy: bool = False
     reduces: bool = False
     pixel_range: PixelRange | None = None
+    crops_after_resizing: bool = False
 
     def find_center(self, source: Size) -> Box:
         """Return the region that is scored, in an image of this size."""
@@ -98,8 +101,23 @@ class ImageView:
             right = min(left + width, 1.0)
             bottom = min(top + height, 1.0)
             corners = left * image.width, top * image.height, right * image.width, bottom * image.height
-            image = image.resize(target[::-1], BILINEAR, corners)
+            if self.crops_after_resizing and choose_box is None and width * height > MIN_KEPT_SHARE:
+                image = self._resize_and_crop(image, target)
+            else:
+                image = image.resize(target[::-1], BILINEAR, corners)
         return np.asarray(image, np.uint8).reshape(image.height, image.width, -1), size
+
+    def _resize_and_crop(self, image: Any, target: Size) -> Any:
+        """Resize a whole Pillow image and crop its center, with the rounding of torchvision."""
+        height, width = (round(side / self.crop_fraction) for side in target)
+        if self.resize == "crop":
+            height, width = (
+                max(height, width * image.height // image.width),
+                max(width, height * image.width // image.height),
+            )
+        top = round((height - target[0]) / 2)
+        left = round((width - target[1]) / 2)
+        return image.resize((width, height), BILINEAR).crop((left, top, left + target[1], top + target[0]))
 
     def render_mask(self, mask: Array, box: Box | None = None) -> Array:
         """Return the classes (H, W) of a region, by default the central one."""

@@ -14,7 +14,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input, Inputs
+from sparkdl.inputs import Input, Inputs, concatenate_padded
 from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.cost import Cost
@@ -24,7 +24,14 @@ from sparkdl.nn.operators import guards
 from sparkdl.nn.operators.buffers import HIGH, propose_buffer, read_buffer, store_buffer
 from sparkdl.nn.operators.guards import Branch
 from sparkdl.nn.operators.lookups import ROWS, Lookup, LookupTracer
-from sparkdl.nn.operators.packing import count_columns, infer_joined_shape, join_outputs, measure_cells, split_inputs
+from sparkdl.nn.operators.packing import (
+    count_columns,
+    group_rows,
+    infer_joined_shape,
+    join_outputs,
+    measure_cells,
+    split_inputs,
+)
 from sparkdl.nn.operators.patterns import replace_patterns
 from sparkdl.nn.operators.program import (
     REFERENCE,
@@ -57,6 +64,7 @@ class OperatorGraph(Layer):
         cost: The multiply-adds, all operations and the activations moved, per sample.
         branches: For a mode in which the source model tests sizes, the conditions and any other steps. The first branch
             of a mode holds the conditions of its own steps.
+        groups_by_length: Whether a prediction runs the rows of each length separately, so that no list is padded.
     """
 
     inputs: Sequence[Argument]
@@ -66,6 +74,7 @@ class OperatorGraph(Layer):
     training_steps: Sequence[Step] = field(default=(), kw_only=True)
     cost: Sequence[int] = field(default=(0, 0, 0), kw_only=True)
     branches: Sequence[Branch] = field(default=(), kw_only=True)
+    groups_by_length: bool = field(default=False, kw_only=True)
 
     is_imported = True
     reads_raw_inputs = True
@@ -239,6 +248,9 @@ class OperatorGraph(Layer):
         dtype = next(iter(p.values())).dtype if p else np.dtype(np.float64 if is_double else np.float32)
         self.out_shape(x.shape[1:])
         trace = TracedPass()
+        if self.groups_by_length and not (ctx.train or ctx.keep) and len(groups := group_rows(x)) > 1:
+            z = concatenate_padded([self.forward(p, x[rows], ctx)[0] for rows in groups])
+            return z[np.argsort(np.concatenate(groups))], trace
         inputs = split_inputs(self.inputs, trace.trace_input(x) if ctx.keep else x)
         ys = self._compute_outputs(p, inputs, Run(ctx, dtype), trace)
         return trace.finish(join_outputs(self.outputs, ys)), trace

@@ -47,6 +47,14 @@ def measure_cells(argument: Argument, cells: Array) -> Array:
     return np.fromiter(map(len, cells), np.intp, len(cells)) // (8 * math.prod(argument.shape[1:]))
 
 
+def group_rows(x: Array) -> list[list[int]]:
+    """Group the indices of the rows of x (N, width) by the lengths of their lists."""
+    groups: dict[tuple[int, ...], list[int]] = {}
+    for i, row in enumerate(x):
+        groups.setdefault(tuple(len(cell) for cell in row if isinstance(cell, bytes)), []).append(i)
+    return list(groups.values())
+
+
 def _pad_cells(argument: Argument, cells: Array, length: int) -> Array:
     if argument.max_length is not None and length > argument.max_length:
         raise InvalidValueError(

@@ -1,0 +1,1 @@
+"""Turning a network that was trained elsewhere into a `TrainedModel`."""

@@ -1,0 +1,111 @@
+"""The feature columns of a network that was trained elsewhere, and their preprocessing, without any training rows."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.api.frames import convert_training_frame, is_instance
+from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
+from sparkdl.api.torch.modules import _check_feature, _check_preprocessing, _list_declared_shapes, _recognize_images
+from sparkdl.api.training.columns import Column, describe_columns
+from sparkdl.api.training.recipes.inputs import IMAGE_RULES
+from sparkdl.data import DataInfo, DataSpec, Number, PaddedTensor, Preprocess, TableEncoder
+from sparkdl.data.spec import decode_like_torchvision
+from sparkdl.data.stats.finalize import build_channel_normalizer
+from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
+from sparkdl.errors import ConfigError
+from sparkdl.nn import Layer, OperatorGraph
+from sparkdl.nn.operators.program import Argument
+
+log = logging.getLogger(__name__)
+
+LIST_LENGTH = 8  # with which a network is imported for lists of any length, if there are no example rows
+SHAPE_REMEDY = (
+    'Pass a few rows as example=..., or declare one row\'s shape, as in spec={"shape": (224, 224, 3)} for image files.'
+)
+
+
+class Network(NamedTuple):
+    """An imported network.
+
+    Attributes:
+        net: The layers, which start at the imported weights.
+        graph: A graph with the inputs and the outputs of `net`.
+        sample: The outputs (N, ...) for a few random rows.
+        ends_in_sigmoid: Whether a sigmoid computes the outputs.
+        module: A copy of the PyTorch module, without its weights.
+    """
+
+    net: Layer
+    graph: OperatorGraph
+    sample: Array
+    ends_in_sigmoid: bool
+    module: Any = None
+
+
+def describe_features(spec: DataSpec, example: Any, guesses: Mapping[str, Argument]) -> tuple[DataSpec, list[Column]]:
+    """Return the spec with its image options, and the features as in `example`, the spec, or else `guesses`.
+
+    Any other feature is a number. A wrong guess cannot change a prediction, because scoring checks each row's shape.
+    """
+    if spec.standardize or spec.numbers or any(isinstance(kind, Number) for kind in spec.columns.values()):
+        raise ConfigError(
+            'from_pretrained has no training rows for the statistics of data.standardize or the kind "number". Set '
+            "data.mean and data.std to the values that the network was trained with."
+        )
+    unlabeled = spec.for_scoring()
+    if example is None:
+        if spec.image == "none" and len(spec.features) == 1 and (spec.shape or ())[2:] in ((1,), (3,), (4,)):
+            spec = replace(spec, image="encoded")
+        columns = [_assume_column(name, spec, guesses.get(name, Argument(name, ()))) for name in spec.features]
+    else:
+        rows = _convert_example(example, unlabeled)
+        found = _recognize_images(rows, unlabeled)
+        spec = replace(spec, image=found.image, shape=found.shape, pixel_range=found.pixel_range)
+        columns = describe_columns(rows, found, spec.features, _list_declared_shapes(spec))
+    _check_preprocessing(spec)
+    return IMAGE_RULES["cropping"](spec, None), [_check_feature(column, spec) for column in columns]
+
+
+def _convert_example(example: Any, spec: DataSpec) -> Any:
+    if is_instance(example, "torch", "Tensor"):
+        example = example.numpy(force=True)
+    elif isinstance(example, Mapping | list):
+        example = convert_dicts_to_dataframe(example)
+    return convert_training_frame(example, spec)
+
+
+def _assume_column(name: str, spec: DataSpec, guess: Argument) -> Column:
+    shape = _list_declared_shapes(spec).get(name)
+    varies = isinstance(spec.columns.get(name), PaddedTensor) or (shape is None and guess.varying_axis is not None)
+    element: Any = guess.dtype if shape is None else "float"
+    if varies:
+        return Column(name, element, (LIST_LENGTH, *guess.shape[1:]), pa.null(), (1, LIST_LENGTH))
+    return Column(name, element, guess.shape if shape is None else shape, pa.null())
+
+
+def describe_data(spec: DataSpec, in_shape: Sequence[int]) -> DataInfo:
+    """Return the description of features that `spec` has declared as the inputs of a network."""
+    if spec.columns:
+        no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
+        kinds: list[Any] = [spec.columns[name] for name in spec.features]
+        sources: list[Any] = ["whole" if kind.dtype == "int64" else "number" for kind in kinds]
+        columns = map(TableColumn, spec.features, kinds, sources)
+        encoder = TableEncoder(tuple(column.kind.fit(column, no_stats) for column in columns))
+        return DataInfo(spec, encoder.shape, (), (), (), encoder)
+    shape = tuple(in_shape) or (1,)
+    if spec.image != "none":
+        spec = decode_like_torchvision(spec)
+        if "scale" not in spec.to_dict() and max(spec.mean or (0,)) <= 1:
+            log.warning("pixels range from 0 to 255. For 0 to 1, as after ToTensor, set data.scale to 1/255, or else 1")
+    preprocess = Preprocess(spec.dtype, spec.scale)
+    if spec.mean is not None and spec.std is not None:
+        preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)
+    return DataInfo(spec, shape, (), (), (), preprocess)

@@ -1,0 +1,112 @@
+"""`from_pretrained`, which loads a model of transformers, a PyTorch module or an ONNX file without training."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Literal
+
+from sparkdl._hints import LOADING_KEYWORDS, OTHER_WAY, explain_unsupported_keywords
+from sparkdl._typing import Label
+from sparkdl.api.model import TrainedModel, is_onnx_file
+from sparkdl.api.training.presets import EXPORTERS, LOADERS
+from sparkdl.data import DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.nn.torch_types import is_torch_module
+
+WEIGHT_FILES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors")
+
+
+@explain_unsupported_keywords(LOADING_KEYWORDS)
+def from_pretrained(
+    name: Any,
+    features: str | Sequence[str] | Mapping[str, str | Sequence[str]] | DataSpec | None = None,
+    *,
+    label: str | None = None,
+    revision: str = "",
+    max_length: int = 0,
+    prompt_format: Literal["text", "chat"] | None = None,
+    spec: DataSpec | Mapping[str, Any] | None = None,
+    example: Any = None,
+    classes: Sequence[Label] | None = None,
+    from_logits: bool | None = None,
+    output: str | int | None = None,
+) -> TrainedModel:
+    """Load a trained network: a model of transformers by its name, a PyTorch module or an ONNX file.
+
+    A name gives a classifier of texts or images, a tagger, a reranker or a language model. The probabilities are those
+    of transformers' `pipeline`. A reranker has one output, the probability of a match. A language model generates
+    greedy answers; see `TrainedModel.with_generation`. A model without a head predicts embeddings. A row whose inputs
+    are all null gets no prediction.
+
+    A module or an ONNX file predicts its plain outputs in evaluation mode, unless you pass `classes`. The module is not
+    modified, and scoring needs neither PyTorch nor ONNX. Lists of varying length, which only a module takes, are never
+    padded, so each row gets the outputs that it has alone. Images are resized and cropped exactly as by torchvision.
+    A LightningModule predicts with its `predict_step`, if it defines one.
+
+    Args:
+        name: A name on the Hugging Face Hub, a folder of transformers, a `torch.nn.Module` or an .onnx file. Folders
+            and files may be on a store.
+        features: For a name, the column of texts, lists of words, chats or image files, or two columns of texts for a
+            pair. By default, each call reads "text" (and "text_pair"), "image" or "prompt", or else the only suitable
+            column. For a module or an ONNX file, the columns are bound to its inputs by name or in order, as in `fit`,
+            and a `DataSpec` stands for `spec`. They default to "features", or to the names of the file's inputs.
+        label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
+            language model it defaults to none, so that the chats hold their own answers.
+        revision: Branch, tag or commit on the Hub. Defaults to the main branch.
+        max_length: Token count at which a text is truncated, or of a tagger's windows. 0 means the model's limit.
+        prompt_format: For a language model, "text" reads every string as it is written, and "chat" parses a string
+            that holds a list of messages. By default, only a string that quotes a transcript is kept as text.
+        spec: The preprocessing for a module or an ONNX file, as a `DataSpec` or a dict of its arguments, such as
+            `shape`, `scale`, `mean` and `std`. Without `example`, a shape (height, width, channels) means image files.
+            Images of other sizes need `resize` or `crop_fraction`.
+        example: A few rows, as a frame, a path, a dict of columns or an array, from which the features' shapes and
+            types are read. Without it, they follow from `spec`, the ONNX file, or the module's first layer if there is
+            one feature. Several features of a module are single numbers, or lists if one is called "input_ids".
+        classes: The labels of the outputs, which makes the model a classifier that predicts probabilities. Logits get
+            a softmax, and a single logit gets a sigmoid, which is the probability of the second of two classes. Outputs
+            that already are probabilities stay unchanged. Several sigmoid outputs, or `spec={"task": "multilabel"}`,
+            are independent tags. Outputs (classes, height, width) give masks, and need integers as classes.
+        from_logits: Whether the outputs for `classes` are logits or log-probabilities. By default they are, unless
+            the network ends in a sigmoid, or its outputs for random rows are probabilities that sum to 1.
+        output: The name or the index of the output to predict, if there are several, as in a tuple or a dict. By
+            default they are flattened and concatenated, with a warning.
+
+    Returns:
+        The model. To train it further, pass it to `fit` as `weights`. If only the evaluation mode of a module can be
+            imported, as with auxiliary outputs, it also trains in that mode.
+
+    Raises:
+        ConfigError: If the model is unknown or cannot be imported, or the other arguments do not suit it.
+        DataError: If `example` lacks a feature, or has a type that the network cannot take.
+
+    Example:
+        >>> import sparkdl
+        >>> model = sparkdl.from_pretrained("dslim/bert-base-NER")  # doctest: +SKIP
+        >>> model.predict_labels(["Ada lives in Rome"])[0][1]["text"]  # doctest: +SKIP
+        'Rome'
+    """
+    with suppress(ImportError):  # a scoring service may lack PySpark
+        EXPORTERS["pipelines"]()
+    if isinstance(features, DataSpec) and spec is None:
+        features, spec = None, features
+    path = os.fspath(name) if isinstance(name, str | os.PathLike) else ""
+    if not (path or is_torch_module(name) or name == "") or (path.endswith(WEIGHT_FILES) and os.path.isfile(path)):
+        raise ConfigError(
+            "from_pretrained takes a name, a folder, a torch.nn.Module or an .onnx file; got "
+            f"{repr(path) if path else f'a {type(name).__name__}'}. For stored weights, create the module, call its "
+            f"load_state_dict, and pass the module. {OTHER_WAY}"
+        )
+    for_names: dict[str, Any] = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
+    for_networks = {"spec": spec, "example": example, "classes": classes, "from_logits": from_logits, "output": output}
+    if is_torch_module(name) or is_onnx_file(path):
+        if unused := [key for key, value in for_names.items() if value]:
+            raise ConfigError(f"{unused[0]} needs the name of a model; got a module or an ONNX file. Omit it.")
+        from sparkdl.api.importing.models import import_model
+
+        return import_model(path or name, features, label, **for_networks)
+    if unused := [key for key, value in for_networks.items() if value is not None]:
+        raise ConfigError(f"{unused[0]} needs a PyTorch module or an ONNX file; got {path!r}. Omit it.")
+    model: TrainedModel = LOADERS["transformers"](path, features, label=label, **for_names)
+    return model

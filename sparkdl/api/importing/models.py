@@ -1,0 +1,77 @@
+"""Assembling a `TrainedModel` from a PyTorch module or an ONNX file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl._hints import OTHER_WAY
+from sparkdl._typing import Label
+from sparkdl.api.autoconfig.short_form import _merge_keywords
+from sparkdl.api.importing.columns import describe_data
+from sparkdl.api.importing.onnx_files import import_onnx_model, read_onnx_file
+from sparkdl.api.importing.outputs import describe_classes, describe_values
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.torch.modules import _declare_inputs
+from sparkdl.api.training.request import resolve_spec
+from sparkdl.data import DataSpec
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.nn import Model
+from sparkdl.nn.onnx.editing import list_inputs
+from sparkdl.tasks.registry import attach_task, choose_task
+
+
+def import_model(
+    source: Any,
+    features: Any,
+    label: str | None,
+    *,
+    spec: Any,
+    example: Any,
+    classes: Sequence[Label] | None,
+    from_logits: bool | None,
+    output: str | int | None,
+) -> TrainedModel:
+    """Import a module or the path of an ONNX file. The other arguments are those of `from_pretrained`."""
+    if isinstance(source, str):
+        source = read_onnx_file(source)
+        names = list(list_inputs(source))
+        import_network = import_onnx_model
+    else:
+        from sparkdl.api.torch.scoring import import_trained_module
+
+        names = ["features"]
+        import_network = import_trained_module
+    given = _complete_spec(spec, features, label, names)
+    classes = given.tags if classes is None else [x.item() if isinstance(x, np.generic) else x for x in classes]
+    if not classes and (from_logits is not None or given.task_name or given.declares_classification):
+        raise ConfigError("from_logits and data.task need the labels of the outputs; got none. Pass classes=[...].")
+    try:
+        network, described, columns = import_network(source, given, example, output)
+    except DataError:
+        raise
+    except ValueError as error:
+        raise ConfigError(f"{error}\n{OTHER_WAY}") from error
+    described = replace(described, standardize_target=False, arguments={})  # the network has bound the columns
+    info = describe_data(_declare_inputs(described, columns, network.graph, described.dtype), network.graph.in_shape)
+    net, loss, info = (
+        describe_classes(network, info, classes, from_logits) if classes else describe_values(network, info)
+    )
+    task = choose_task(info.spec, loss)
+    loss, info = task.adapt_loss(loss, net, replace(info, spec=attach_task(info.spec, task)))
+    model = Model(net, loss, info.shape)
+    params = model.init(np.random.default_rng(0), info.spec.dtype)  # which gives the imported weights
+    metrics = task.choose_metrics_for_data(info) or task.choose_metrics(loss)
+    return TrainedModel(model.without_initial_values(), params, info, metrics, _module=network.module)
+
+
+def _complete_spec(spec: Any, features: Any, label: str | None, default_features: Sequence[str]) -> DataSpec:
+    bound = None if features is None else DataSpec(features)
+    keywords = {"features": bound and bound.features, "label": label}
+    options = _merge_keywords(spec, {key: value for key, value in keywords.items() if value is not None})
+    if bound is not None and bound.arguments:
+        options["arguments"] = bound.arguments
+    return resolve_spec({"features": default_features, "label": "label"} | options)

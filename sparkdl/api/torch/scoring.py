@@ -1,0 +1,69 @@
+"""Importing a trained PyTorch module for its feature columns, without labels. This module needs PyTorch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
+from sparkdl.api.torch._arguments import import_module
+from sparkdl.api.torch.modules import _take_channels_last
+from sparkdl.api.training.columns import Column
+from sparkdl.data import DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.nn import OperatorGraph
+from sparkdl.nn.operators.program import iter_references
+from sparkdl.nn.torch.capture import UnsupportedModuleError
+from sparkdl.nn.torch.modules import copy_module
+from sparkdl.nn.torch.scoring import guess_input, prepare_module, verify_predictions
+
+REARRANGING = ("to", "view", "reshape", "squeeze", "unsqueeze", "flatten", "permute", "select", "clone", "detach")
+
+
+def import_trained_module(
+    module: Any, spec: DataSpec, example: Any, output: str | int | None
+) -> tuple[Network, DataSpec, list[Column]]:
+    """Return the network, the spec and the features. Raise ValueError if the module cannot be imported."""
+    is_alike = len(spec.features) == 1 or "input_ids" in (*spec.features, *spec.arguments)
+    guess = guess_input(module) if is_alike else None
+    spec, features = describe_features(spec, example, dict.fromkeys(spec.features, guess) if guess else {})
+    is_guessed = example is None and spec.shape is None and len(spec.columns) < len(features)
+    try:
+        try:
+            network = _import_network(module, spec, features, output, allows_training=True)
+        except ValueError:  # only training may need what cannot be imported, such as auxiliary outputs
+            network = _import_network(module, spec, features, output, allows_training=False)
+    except ValueError as error:
+        if not is_guessed or isinstance(error, UnsupportedModuleError):
+            raise
+        raise ConfigError(
+            f"The module does not take the shapes assumed for its features. {SHAPE_REMEDY} {error}"
+        ) from error
+    if is_guessed and network.graph.has_varying_outputs:
+        raise ConfigError(f"The module does not show whether its features are single values or lists. {SHAPE_REMEDY}")
+    return network, replace(spec, dtype="float64") if network.sample.dtype == "float64" else spec, features
+
+
+def _import_network(
+    module: Any, spec: DataSpec, features: Sequence[Column], output: str | int | None, *, allows_training: bool
+) -> Network:
+    with prepare_module(module, output, allows_training=allows_training):
+        imported, _ = import_module(module, spec.for_scoring(), features, (), None)
+        sample = verify_predictions(imported)
+    graph = _take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph
+    names = dict(module.named_parameters()).keys()
+    variables = graph.variables
+    if all(v.role != "parameter" for v in variables):  # the module is frozen, but `quantized` converts only parameters
+        variables = [replace(v, role="parameter") if v.name in names and not v.data else v for v in variables]
+    net = replace(graph, variables=variables, groups_by_length=graph.pads_inputs)
+    net = net.with_initial_values(vars(graph)["_initial_values"])
+    return Network(net, net, sample, _ends_in_sigmoid(net), copy_module(module, omitted=names))
+
+
+def _ends_in_sigmoid(graph: OperatorGraph) -> bool:
+    steps = {step.name: step for step in graph.steps}
+    step = steps.get(graph.outputs[0].name)
+    while step is not None and step.operator in REARRANGING:
+        step = steps.get(next(iter_references(step.args)))
+    return step is not None and step.operator == "sigmoid"

@@ -1,0 +1,110 @@
+"""A trained module that is imported to score rows: its likely inputs, its evaluation mode, and the check of both."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
+from sparkdl.nn.layer import Ctx
+from sparkdl.nn.operators.program import Argument
+from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class
+from sparkdl.nn.torch.comparing import NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
+from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate
+from sparkdl.nn.torch.modules import ImportedModule
+from sparkdl.nn.torch.programs import State
+from sparkdl.nn.torch.trials import draw_inputs, run_module
+
+log = logging.getLogger(__name__)
+
+LENGTH = 8  # of the lists with which a module is exported without example rows
+ROWS = 3
+
+
+def guess_input(module: Any) -> Argument | None:
+    """Describe the input that a module's first layer with weights takes, or return None if its size is open."""
+    first = next((part for part in module.modules() if list(part.parameters(recurse=False))), None)
+    if isinstance(first, torch.nn.Embedding | torch.nn.EmbeddingBag) or hasattr(module, "get_input_embeddings"):
+        return Argument("", (LENGTH,), "int64", varying_axis=0)
+    if isinstance(first, torch.nn.RNNBase):
+        return Argument("", (LENGTH, first.input_size), varying_axis=0)
+    if isinstance(first, torch.nn.Linear):
+        return Argument("", (first.in_features,))
+    return (
+        Argument("", tuple(first.weight.shape))
+        if isinstance(first, torch.nn.BatchNorm1d | torch.nn.LayerNorm)
+        else None
+    )
+
+
+@contextlib.contextmanager
+def prepare_module(module: Any, output: str | int | None, *, allows_training: bool) -> Iterator[None]:
+    """Within the block, let a module return only `output`, and without `allows_training` stay in evaluation mode."""
+    if isinstance(module, torch.jit.ScriptModule):
+        raise UnsupportedModuleError(
+            "torch.export cannot capture TorchScript. Pass an instance of the original class, after "
+            "load_state_dict(scripted.state_dict()), or the file from torch.onnx.export(scripted, ..., dynamo=False)."
+        )
+    with LOCK, contextlib.ExitStack() as undo, torch.set_grad_enabled(allows_training):
+        undo.callback(Snapshot(module).restore)
+        if output is not None:
+            module.register_forward_hook(lambda _, arguments, result: _select_output(result, output))
+        if not allows_training:
+            switch = functools.partial(type(module).train, module, False)
+            module.train = module.eval = lambda mode=True: switch()
+        yield
+
+
+def _select_output(result: Any, output: str | int) -> Any:
+    is_sequence = isinstance(result, tuple | list)
+    values = dict(result) if isinstance(result, Mapping) else dict(enumerate(result if is_sequence else [result]))
+    named = dict(zip(getattr(result, "_fields", values), values.values(), strict=True))
+    if output in named:
+        return named[output]
+    if output not in range(-len(named), len(named)):
+        raise UnsupportedModuleError(f"output must be one of {list(named)} or its index; got {output!r}.")
+    return list(named.values())[int(output)]
+
+
+def verify_predictions(imported: ImportedModule) -> Array:
+    """Compare an import with its module in evaluation mode, on random rows. Return the first output (N, ...).
+
+    Raises:
+        ValueError: If they differ.
+    """
+    graph = imported.graph
+    source = imported._imported.source
+    title = type(source.module).__name__
+    dtype = view_as_array(source.like).dtype
+    tolerance = NARROW_TOLERANCE if source.was_narrow else TOLERANCE
+    inputs = draw_inputs(source.inputs, ROWS, dtype, has_zeros=False)
+    with isolate(source.module):
+        source.module.eval()
+        state = State(source.module)
+        expected = list(run_module(source, state, inputs).values())
+        others = {name: x[1:] for name, x in inputs.items()}
+        without_first = list(run_module(source, state, others).values())
+    if any(y.ndim and measure_error(z, y[1:]) > tolerance for z, y in zip(without_first, expected, strict=True)):
+        log.warning(
+            "the outputs of %s for a row are random, or depend on the other rows of its batch, so they will vary with "
+            "the partitions. Recurrent and attention layers need batch_first=True",
+            title,
+        )
+    if not graph._is_random_in_evaluation:
+        p = ParamTree({name: x.astype(dtype, copy=False) for name, x in vars(graph)["_initial_values"].items()})
+        actual = graph._compute_outputs(p, list(inputs.values()), Run(Ctx(keep=False), dtype), TracedPass())
+        error = max(measure_error(z if y.ndim else z[0], y) for z, y in zip(actual, expected, strict=True))
+        if error > tolerance:
+            raise InvalidValueError(
+                f"The import of {title} must predict as the module does, but differs by {100 * error:.3g} %. Keep its "
+                f"state in parameters and buffers{locate_class(source.module)}"
+            )
+    return expected[0]
