@@ -737,7 +737,9 @@ class TrainedModel:
             raise InvalidValueError(f"bfloat16 needs float32 weights; got {self.params.dtype}. Train in float32.")
         return replace(self, model=replace(self.model, precision=precision))
 
-    def evaluate(self, data: Dataset, workers: int = 0, *, label: str | None = None) -> dict[str, Any]:
+    def evaluate(
+        self, data: Dataset, workers: int = 0, *, label: str | None = None, metrics: Sequence[Any] | None = None
+    ) -> dict[str, Any]:
         """Compute the loss and the model's metrics on labelled data.
 
         Args:
@@ -745,6 +747,7 @@ class TrainedModel:
             workers: Number of parallel workers. 0 uses all task slots or cores.
             label: The column of the labels, if it differs from that in training. For an anomaly detector or an
                 autoencoder, it marks known anomalies, for the metrics "auc" and "average_precision".
+            metrics: Names, objects or functions as for `fit`, to compute instead of the model's own metrics.
 
         Returns:
             Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
@@ -753,7 +756,8 @@ class TrainedModel:
             baseline under "baseline_metric".
 
         Raises:
-            ConfigError: If `label` is given for a model of histories, of pairs of texts or of several label columns.
+            ConfigError: If `label` is given for a model of histories, of pairs of texts or of several label columns,
+                or `metrics` do not apply to the model.
             DataError: If the data is invalid or none of its labels is in `classes`.
 
         Example:
@@ -763,11 +767,16 @@ class TrainedModel:
             0.5
         """
         from sparkdl.api.inspection.evaluate import evaluate
+        from sparkdl.api.training.settings import resolve_metrics
 
         if np.ndim(workers):
             raise ConfigError(
                 "workers must be a number; got an array. For features and labels, write evaluate((x, y))."
             )
+        if metrics is not None:
+            if not self._task.stores_metrics:
+                raise ConfigError(f"The task {self._task.name!r} is evaluated by its own metrics. Omit metrics.")
+            return replace(self, metrics=resolve_metrics(metrics, "evaluate")).evaluate(data, workers, label=label)
         if label is not None:
             return self._with_label(label).evaluate(data, workers)
         bound, data = bind_columns(self, data)

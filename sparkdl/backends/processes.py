@@ -47,8 +47,8 @@ ACCELERATE_THREADS = "VECLIB_MAXIMUM_THREADS"  # Apple's BLAS reads only this li
 class ProcessBackend(LocalBackend):
     """Run ranks as local processes. Tree aggregation uses threads, as in `LocalBackend`.
 
-    Arguments are pickled, so custom layers and losses must be defined in an importable module. Each process uses one
-    core unless OMP_NUM_THREADS is set.
+    Arguments are pickled, so custom layers, losses and metrics must be defined in an importable module. Each process
+    uses one core unless OMP_NUM_THREADS is set.
 
     Args:
         processes: Number of workers.

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 
 from sparkdl._stopping import get_stop_request, use_stop_request
+from sparkdl._text import mark_macro
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
@@ -61,7 +62,7 @@ class TrainingJobResult(NamedTuple):
         splits = ("test", "valid", "train") if self.model.verdict is None else ("test",)
         split = next((s for s in splits if any(n.startswith(f"{s}.") for n in self.metrics)), "")
         lines = [
-            f"{name.replace('.', ' ')} {value:.4f}"
+            f"{name.replace('.', ' ')} {value:.4f}{mark_macro(name)}"
             for name, value in self.metrics.items()
             if name.startswith(f"{split}.") and isinstance(value, float)
         ]

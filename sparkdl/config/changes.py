@@ -56,6 +56,9 @@ def apply_overrides(
         value = SCHEMA.convert(kind, overrides.pop(""), location)
     if not overrides:
         return value
+    if isinstance(value, TrainingConfig) and value.metrics and "metrics" not in overrides:  # they may hold code
+        others = apply_overrides(section, replace(value, metrics=()), overrides, source, python=python)
+        return replace(others, metrics=value.metrics)
     try:
         table = {} if find_keys_defining_network(overrides) else SCHEMA.dump(value, kind)
     except NotSerializableError:

@@ -31,6 +31,7 @@ from sparkdl.strategies import SHORT_NAMES, STRATEGIES, Strategy
 from sparkdl.tasks.registry import APPLICATIONS
 from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.metrics import METRICS, Metric
+from sparkdl.train.metrics.metric_set import BINARY_NAMES
 
 FORMS = ("name", "function", "layers")
 DEFAULT = "tabular"  # the model used if none is named
@@ -345,6 +346,6 @@ SCHEMA = Schema(
         Strategy: ClassRegistry(STRATEGIES),
         Topology: ClassRegistry(TOPOLOGIES),
     },
-    short_names=SHORT_NAMES,
+    short_names={**SHORT_NAMES, **BINARY_NAMES},
 )
 BRIEF_SCHEMA = Schema(SCHEMA.choices, omit_defaults=True)  # dumps only what is set

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import jinja2
 
-from sparkdl._text import format_names
+from sparkdl._text import format_names, mark_macro
 from sparkdl.dashboard.curves import draw_curves
 from sparkdl.defaults.sources import DEFAULT
 from sparkdl.train.callbacks.progress import NOT_SHOWN, format_duration, format_epoch_line, format_metric
@@ -108,7 +108,8 @@ def _tabulate_metrics(verdict: Mapping[str, Any] | None, epoch: Mapping[str, Any
         }
     names = list(dict.fromkeys(name for row in rows.values() for name in row))[:MAX_METRICS]
     body = [[title, *(_format_cell(name, row) for name in names)] for title, row in rows.items() if row]
-    return [["" if verdict else f"epoch {epoch.get('epoch', '')}", *names], *body] if body else []
+    titles = [name + mark_macro(name) for name in names]
+    return [["" if verdict else f"epoch {epoch.get('epoch', '')}", *titles], *body] if body else []
 
 
 def _format_cell(name: str, row: Mapping[str, Any]) -> str:

@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from sparkdl._text import mark_macro
 from sparkdl.dashboard.axis import Axis
 from sparkdl.train.callbacks.progress import NOT_SHOWN
 
@@ -41,7 +42,8 @@ def draw_curves(record: Mapping[str, Any]) -> list[Chart]:
             earlier = [point for point in curves["training"] if point[0] < updates[0][0]]  # of a resumed fit
             curves["training"] = earlier + updates
         if any(curves.values()):
-            charts.append(_lay_out(name, {key: _average_runs(points) for key, points in curves.items() if points}))
+            averaged = {key: _average_runs(points) for key, points in curves.items() if points}
+            charts.append(_lay_out(name + mark_macro(name), averaged))
     return charts
 
 

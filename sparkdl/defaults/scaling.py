@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from sparkdl.data import DataInfo, DataSpec, Preprocess
-from sparkdl.data.stats.input_profile import Scales
+from sparkdl.data.stats.input_profile import FAR_STD, InputProfile, Scales
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.sources import Source
@@ -61,10 +61,9 @@ def standardize(info: DataInfo, model: Model, scales: Scales) -> DataInfo:
     return replace(info, preprocess=scaling)
 
 
-def explain_far_inputs(info: DataInfo, scales: Scales) -> str | None:
+def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:
     """Name the inputs that are far from unit scale, or return None if there are none."""
-    far = scales.find_far_channels()
-    if not len(far):
+    if scales is None or not len(far := scales.find_far_channels()):
         return None
     names = info.spec.features
     mean, std = map(np.ravel, scales)
@@ -76,6 +75,21 @@ def explain_far_inputs(info: DataInfo, scales: Scales) -> str | None:
     return (
         f"networks train poorly on inputs that are far from unit scale: {', '.join(parts)}{more}. For a new model, set "
         "data.standardize = true, or omit data.scale and set training.recipe = true"
+    )
+
+
+def explain_unscaled_pixels(spec: DataSpec, profile: InputProfile | None = None) -> str | None:
+    """Return a warning if `mean` and `std` are for pixels from 0 to 1, but the inputs are not scaled to that range.
+
+    Without a `profile` of the inputs, only image files are known to range to 255.
+    """
+    if spec.scale != 1 or spec.mean is None or not all(0 < value <= 1 for value in (*spec.mean, *(spec.std or ()))):
+        return None
+    if spec.image == "none" if profile is None else np.hypot(*profile.scales).max() <= FAR_STD[1]:
+        return None
+    return (
+        "data.mean and data.std suit values from 0 to 1, so the inputs stay far from unit scale. For pixels from 0 to "
+        "255, set data.scale = 1 / 255, as torchvision's ToTensor does"
     )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from sparkdl._text import match_name
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
-from sparkdl.api.training.settings import resolve_component
+from sparkdl.api.training.settings import resolve_component, resolve_metrics
 from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
@@ -23,7 +23,8 @@ from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import STRATEGIES, PeerStrategy
-from sparkdl.train import Callback, Training
+from sparkdl.train import Callback, Metric, Training
+from sparkdl.train.metrics import METRICS
 
 log = logging.getLogger(__name__)
 
@@ -117,8 +118,13 @@ def _normalize_dict_param(
     for key in value:
         if key not in kinds:
             raise location.build_unknown_key_error(key, kinds)
-    converted = {key: SCHEMA.convert(kinds[key], item, location.locate_child(key)) for key, item in value.items()}
-    return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
+    others = {key: item for key, item in value.items() if key != "metrics"}
+    converted = {key: SCHEMA.convert(kinds[key], item, location.locate_child(key)) for key, item in others.items()}
+    plain = {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
+    if "metrics" in value:
+        metrics = resolve_metrics(value["metrics"], SOURCE)
+        plain["metrics"] = [SCHEMA.dump(m, Metric) if type(m) in METRICS.values() else m for m in metrics]
+    return plain
 
 
 def _parse_network_param(value: Any, location: ConfigLocation) -> Any:

@@ -7,6 +7,7 @@ Besides `metadata`, a fitted model has a `model` subfolder in the format of `Tra
 from __future__ import annotations
 
 import json
+import logging
 import os
 import posixpath
 from pathlib import Path
@@ -25,6 +26,9 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import find_complete_folder, publish_folder
 from sparkdl.storage.location import Location
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.train import Metric
+
+log = logging.getLogger(__name__)
 
 S = TypeVar("S", bound=Params)
 
@@ -93,6 +97,12 @@ class StageWriter(MLWriter):
             if param.name == INITIAL and not isinstance(value, str):
                 initial = getattr(value, "trained", value)
                 continue
+            if param.name == "training" and "metrics" in value:
+                custom = [metric for metric in value["metrics"] if isinstance(metric, Metric)]
+                value = value | {"metrics": [metric for metric in value["metrics"] if metric not in custom]}
+                if custom and not is_fitted_model:  # the trained model warns of them
+                    names = ", ".join(metric.name for metric in custom)
+                    log.warning("custom metrics are not saved with the estimator: %s. Set them after loading", names)
             try:
                 json.dumps(value)
             except TypeError as e:

@@ -117,13 +117,19 @@ class DriverSteps(StepRunner):
         self._evaluation_pace = AdaptiveTimeout(timeout_s)
 
     def evaluate(self, params: Array) -> Array:
-        return self._sum_over_shards(evaluate_shard, params, self._evaluation_pace).finalize_sums().metrics
+        metrics = self._loop.task.evaluation_metrics
+        nbytes = 8 * metrics.accumulator_size if metrics.functions else 0  # their rows may outweigh the gradient
+        depth = choose_tree_depth(len(self._shards.handles), nbytes, self._backend.max_result_bytes)
+        return self._sum_over_shards(evaluate_shard, params, self._evaluation_pace, depth).finalize_sums().metrics
 
-    def _sum_over_shards(self, fn: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout) -> PartialResult:
+    def _sum_over_shards(
+        self, fn: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout, min_depth: int = 1
+    ) -> PartialResult:
         """Broadcast the weights, and sum `fn(task, weights, shard)` over the shards."""
         with self._backend.share(params) as weights:
             job = functools.partial(fn, self._task, weights)
-            return self._backend.tree_aggregate(self._shards, job, PartialResult.add_in_place, self._depth, pace)
+            depth = max(self._depth, min_depth)
+            return self._backend.tree_aggregate(self._shards, job, PartialResult.add_in_place, depth, pace)
 
 
 class _TreeAggregateTrainer(DriverSteps):

@@ -272,6 +272,23 @@ class FitSpec:
         """Whether sample weights or class weights make the rows count differently."""
         return self.info.spec.weight is not None or has_class_weights(self.model.loss)
 
+    @property
+    def evaluated_counts(self) -> tuple[int, ...]:
+        """The rows of each shard that an epoch evaluates. Without validation rows, functions get the training rows."""
+        info = self.info
+        return info.train_counts if self.metrics.functions and not info.valid_rows else info.valid_counts
+
+    @cached_property
+    def evaluation_metrics(self) -> MetricSet:
+        """The metrics of the evaluation after an epoch. Unlike those of a training step, they include the functions."""
+        return replace(self.metrics, rows=sum(self.evaluated_counts))
+
+    @property
+    def metric_names(self) -> tuple[str, ...]:
+        """The names of the loss and the metrics in the history."""
+        names = self.evaluation_metrics.names
+        return (*self.metrics.names, *(f"val_{name}" for name in names)) if self.info.valid_rows else names
+
     @cached_property
     def augmenter(self) -> Augmenter:
         """Applies `training.augment` to stored rows."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._plotting import create_subplots, escape_label, save_figure
-from sparkdl._text import format_table
+from sparkdl._text import format_table, mark_macro
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.records import stringify_non_finite
 
@@ -128,7 +128,7 @@ class History:
         if len(rows) > TABLE_ROWS:
             half = TABLE_ROWS // 2
             rows = [*rows[:half], ["..."] * len(names), *rows[-half:]]
-        return format_table([names, *rows], align=">")
+        return format_table([[name + mark_macro(name) for name in names], *rows], align=">")
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
         """Plot the training and validation curves of the loss and each metric.
@@ -172,7 +172,7 @@ class History:
             ]
             if points:
                 ax.plot(*zip(*points, strict=True), color=colour, label=label, lw=1.8, marker=marker, ms=3.5)
-        ax.set_title(escape_label(name.replace("_", " ")), fontsize=11, loc="left")
+        ax.set_title(escape_label(name.replace("_", " ") + mark_macro(name)), fontsize=11, loc="left")
         ax.set_xlabel("epoch")
         ax.locator_params(axis="x", integer=True)
         ax.grid(alpha=0.25, lw=0.6)

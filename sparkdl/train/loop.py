@@ -11,6 +11,7 @@ from typing import Any
 from sparkdl._stopping import get_stop_request, shield_from_stop
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train.callbacks.base import Callback, Callbacks
+from sparkdl.train.callbacks.monitor import require_known_direction
 from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.config import FitSpec
 from sparkdl.train.growth import Growth
@@ -87,9 +88,12 @@ class TrainingLoop:
         run.ema_decay = task.training.ema_decay
         prepare_average(run.opt_state, run.params, run.step, run.ema_decay, task.sparse_embeddings is not None)
         watched = task.schedule.monitored_metric
-        metrics = self._list_metric_names()  # excludes times, which differ by worker
+        metrics = task.metric_names  # excludes times, which differ by worker
         if watched is not None and watched not in metrics:
             raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
+        monitors = [(getattr(each, "monitor", None), getattr(each, "mode", None)) for each in callbacks]
+        for monitor, mode in [*monitors, *([(checkpoints.keep_best, checkpoints.mode)] if checkpoints else [])]:
+            require_known_direction(task.metrics, monitor, mode)
 
     def time_phase(self, name: str) -> AbstractContextManager[None]:
         """Return a context manager that times the phase `name` if profiling is enabled.
@@ -207,12 +211,8 @@ class TrainingLoop:
         move_to_average(run.opt_state, run.params, run.step, run.ema_decay)
         run.ema_decay = None
 
-    def _list_metric_names(self) -> tuple[str, ...]:
-        names = self.task.metrics.names
-        return (*names, *(f"val_{name}" for name in names)) if self.task.info.valid_rows else tuple(names)
-
     def _list_history_columns(self) -> tuple[str, ...]:
-        return ("epoch", "step", *self._list_metric_names(), "lr", "seconds", "samples_per_s")
+        return ("epoch", "step", *self.task.metric_names, "lr", "seconds", "samples_per_s")
 
     def _run_epoch(self, steps: StepRunner) -> None:
         run = self.run
@@ -269,10 +269,13 @@ class TrainingLoop:
         record: dict[str, Any] = {"epoch": run.epoch + 1, "step": run.step}
         record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))
         last = run.epoch + 1 == task.training.epochs
-        if task.info.valid_rows and (last or (run.epoch + 1) % task.training.validate_every == 0):
+        is_evaluated = task.info.valid_rows or task.evaluation_metrics.names != task.metrics.names
+        if is_evaluated and (last or (run.epoch + 1) % task.training.validate_every == 0):
             with self.time_phase("evaluate"), self.save_if_failing():
                 sums = steps._evaluate_moving_average(run) if run.ema_decay else steps.evaluate(run.params)
-            record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
+            prefix = "val_" if task.info.valid_rows else ""
+            for name, value in task.evaluation_metrics.results(sums).items():
+                record.setdefault(prefix + name, value)
         record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
         record["seconds"] = run.epoch_seconds
         record["samples_per_s"] = run.epoch_rows / max(run.epoch_seconds, 1e-9)

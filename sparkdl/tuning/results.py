@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._text import format_table
+from sparkdl._text import format_table, mark_macro
 from sparkdl.api.model import TrainedModel
 from sparkdl.codec.toml import format_toml_value, to_toml
 from sparkdl.nn.summary import UnquotedReprString
@@ -82,7 +82,7 @@ class SearchResult:
 
     def __repr__(self) -> str:
         rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
-        lines = [format_table([self._column_names, *rows], align=">")]
+        lines = [format_table([[name + mark_macro(name) for name in self._column_names], *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
         lines += (
             [f"... and {len(self.records) - MAX_SHOWN_TRIALS} more"] if len(self.records) > MAX_SHOWN_TRIALS else []
@@ -110,9 +110,8 @@ def format_trial_line(record: TrialRecord) -> str:
     if record.error is not None:
         return f"trial {record.trial.number}  failed: {record.error}  {values}"
     epochs = f"epoch {record.epochs}/{record.total}"
-    return (
-        f"trial {record.trial.number}  {record.monitor} {record.score:.4g}  {epochs}  {record.seconds:.1f} s  {values}"
-    )
+    score = f"{record.monitor} {record.score:.4g}{mark_macro(record.monitor)}"
+    return f"trial {record.trial.number}  {score}  {epochs}  {record.seconds:.1f} s  {values}"
 
 
 def _format_table_cell(value: Any) -> str:

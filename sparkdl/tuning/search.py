@@ -55,7 +55,7 @@ from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.train import History, OnInterrupt, Training
-from sparkdl.train.callbacks.monitor import MonitorMode
+from sparkdl.train.callbacks.monitor import MonitorMode, require_known_direction
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
@@ -357,9 +357,10 @@ def _prepare_data(trial_factory: TrialFactory) -> DataInfo:
         raise ConfigError(
             "A search needs validation rows to compare trials. Set data.valid_fraction, or pass data as `valid`."
         )
-    metrics = () if trial_factory.baseline_fit_spec is None else trial_factory.baseline_fit_spec.metrics.names
-    names = [*metrics, *(f"val_{name}" for name in metrics if info.valid_rows)]
-    if names and trial_factory.monitored_metric not in names:
+    if (fit_spec := trial_factory.baseline_fit_spec) is None:
+        return info
+    require_known_direction(fit_spec.metrics, trial_factory.monitored_metric, trial_factory.tune.mode)
+    if trial_factory.monitored_metric not in (names := fit_spec.metric_names):
         raise ConfigError(
             f"{trial_factory.settings.format_option_name('monitor')} must name one of {', '.join(names)}; "
             f"got {trial_factory.monitored_metric}."

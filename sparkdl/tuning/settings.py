@@ -21,6 +21,7 @@ from sparkdl.api.training.settings import (
     resolve_callbacks,
     resolve_component,
     resolve_loss,
+    resolve_metrics,
     resolve_training_options,
 )
 from sparkdl.codec import ConfigLocation
@@ -78,7 +79,7 @@ class TrialSettings:
         loss: LossArgument = None,
         training: Training | Mapping[str, Any] | None = None,
         strategy: Strategy | str | Mapping[str, Any] | None = None,
-        metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
+        metrics: Sequence[Metric | str | Mapping[str, Any] | Callable[..., Any]] = (),
         callbacks: Sequence[Callback] | Callback = (),
         scale_lr: bool = False,
         **rules: Any,
@@ -101,16 +102,13 @@ class TrialSettings:
         hyperparameters = resolve_training_options(training, rules.pop("effort", None))
         if unknown := rules.keys() - UNNAMED.keys():
             raise InvalidTypeError(f"A search takes no argument {min(unknown)!r}. Remove it, or check its spelling.")
-        listed = (metrics,) if isinstance(metrics, str | Mapping | Metric) else metrics
         # A task with its own network stands for another task, with another loss, if the user brings a network.
         is_undecided = loss is None and choose_task(spec, None).network is not None
         return cls(
             spec,
             model,
             cast(Any, loss) if is_undecided or is_foreign_loss(loss) else resolve_loss(spec, loss),
-            training=TrainingConfig(
-                hyperparameters, tuple(resolve_component("metrics", m) for m in listed), scale_lr=scale_lr
-            ),
+            training=TrainingConfig(hyperparameters, resolve_metrics(metrics), scale_lr=scale_lr),
             strategy=resolve_component("strategy", strategy) or Auto(),
             callbacks=resolve_callbacks(callbacks),
             **{section: resolve_component(section, rule) for section, rule in rules.items()},

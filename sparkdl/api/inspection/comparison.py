@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._text import format_names, format_table
+from sparkdl._text import format_names, format_table, mark_macro
 from sparkdl._typing import Array, Label
 from sparkdl.api.frames import convert_frame
 from sparkdl.api.inference.open_columns import bind_columns
@@ -24,6 +24,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import MetricSet
 from sparkdl.train.callbacks.monitor import HIGHER_IS_BETTER, LOWER_IS_BETTER, get_metric_direction
 from sparkdl.train.metrics import F1, Accuracy, ConfusionMatrix, Precision, Recall
+from sparkdl.train.metrics.function import FunctionMetric
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
@@ -68,11 +69,17 @@ class Comparison:
     def format_tables(self) -> dict[str, list[list[str]]]:
         """Return the header and the rows of each table, by title."""
         first = next(iter(self.metrics))
-        rows = [[name, *(f"{own[name]:.4g}" for own in self.metrics.values())] for name in self.metrics[first]]
+        rows = [
+            [name + mark_macro(name), *(f"{own[name]:.4g}" for own in self.metrics.values())]
+            for name in self.metrics[first]
+        ]
         tables = {f"Metrics on {self.rows:,} test rows": [["metric", *self.metrics], *rows]}
         for model, differences in self.differences.items():
             cells = ("{difference:+.3g}", "{low:+.3g} to {high:+.3g}", "{finding}")
-            rows = [[name, *(cell.format_map(each) for cell in cells)] for name, each in differences.items()]
+            rows = [
+                [name + mark_macro(name), *(cell.format_map(each) for cell in cells)]
+                for name, each in differences.items()
+            ]
             tables[f"{model} minus {first}"] = [["metric", "difference", "95 % interval", f"{model} is"], *rows]
         if classes := self.per_class[first]:
             columns = [(model, metric.name) for model in self.metrics for metric in CLASS_METRICS]
@@ -121,7 +128,8 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     for name, model in named.items():
         named[name], data = bind_columns(model, data)
     first, *others = loaded = list(named.values())
-    shared = [metric for metric in first.metrics if all(metric in model.metrics for model in others)]
+    functions = [metric for metric in first.metrics if isinstance(metric, FunctionMetric)]
+    shared = [m for m in first.metrics if m not in functions and all(m in model.metrics for model in others)]
     # F1 comes last, where `_score_classes` reads its sums.
     last = (Accuracy(), F1()) if first.classes else ()
     wanted = dict.fromkeys(m for m in (*shared, first._task.primary_metric) if m not in (*last, ConfusionMatrix()))
@@ -138,6 +146,7 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     classes = evaluator.targets.classes
     per_class = {name: dict(_score_classes(classes, total)) for name, total in totals.items()}
     notes = [f"{unknown:,} rows are excluded, because no model knows their label."] if unknown else []
+    notes += [f"{metric.name} is left out, because it is a function. Call evaluate." for metric in functions]
     for name, model in named.items():
         if lacked := [str(each) for each in classes if each not in model.classes]:
             notes.append(f"{name} lacks the classes {format_names(lacked)}, so any rows of those count as its errors.")

@@ -22,6 +22,7 @@ from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
+from sparkdl.train.metrics.function import bind_functions
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
@@ -31,21 +32,29 @@ log = logging.getLogger(__name__)
 
 Batches = Iterator[tuple[Array, Array, Array | None]]  # encoded features, targets, weights
 ShardReducer = Callable[[Scorer, int, Batches], Array]  # (scorer, shard index, batches) -> float64 sums
+ResultSize = int | Callable[[DataInfo], int]  # a function gets the description of the shards
 
 
 def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers: int) -> dict[str, Any]:
     """Compute the loss and metrics on labelled data. See `TrainedModel.evaluate`."""
     targets = tuple(map(str, scorer.targets)) if len(scorer.targets) > 1 else ()
+    metrics = bind_functions(metrics, scorer.data.classes)
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
-    sums, excluded = sum_over_data_shards(
-        scorer, data, functools.partial(sum_metrics, metric_set), metric_set.accumulator_size, workers
-    )
+
+    def reserve(info: DataInfo) -> int:
+        nonlocal metric_set
+        metric_set = replace(metric_set, rows=info.train_rows)
+        for warning in metric_set.list_warnings(info.spec.weight is not None):
+            log.warning("%s", warning)
+        return metric_set.accumulator_size
+
+    sums, excluded = sum_over_data_shards(scorer, data, functools.partial(sum_metrics, metric_set), reserve, workers)
     results = scorer._task.drop_undefined_metrics(metric_set.results(sums))
     return results | ({"unseen_label_rows": excluded} if excluded else {})
 
 
 def sum_over_data_shards(
-    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: int, workers: int = 0
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: ResultSize, workers: int = 0
 ) -> tuple[Array, int]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
 
@@ -74,7 +83,12 @@ def drop_null_rows(rows: Any, info: DataInfo) -> Any:
 
 
 def _sum_over_examples(
-    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: int, workers: int, separates_copies: bool = False
+    scorer: Scorer,
+    data: Dataset,
+    reducer: ShardReducer,
+    result_size: ResultSize,
+    workers: int,
+    separates_copies: bool = False,
 ) -> tuple[Array, int]:
     info = scorer.data
     spec = info.evaluation_spec
@@ -98,6 +112,7 @@ def _sum_over_examples(
             shards = backend.spread(shards, placement)
             stack.callback(shards.delete)
         shared = stack.enter_context(backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)))
+        result_size = result_size(shards.info) if callable(result_size) else result_size
         depth = choose_tree_depth(len(shards.handles), 8 * result_size, backend.max_result_bytes)
         total = backend.tree_aggregate(
             shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.add_in_place, depth
@@ -111,7 +126,8 @@ def _sum_over_examples(
 
 def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:
     """Run the model on the batches of one data shard, and return the sums from which loss and metrics are computed."""
-    sums = metrics.create_accumulator()
+    metrics = replace(metrics, rows=scorer.data.train_rows)
+    sums = metrics.create_accumulator(first_row=scorer.data.get_shard_start_row(shard))
     for x, y, w in batches:
         metrics.update(sums, scorer.model.predict_raw(scorer.params, x), y, w)
     return sums

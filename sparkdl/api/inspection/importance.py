@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl._plotting import create_subplots, escape_label, save_figure
-from sparkdl._text import format_table
+from sparkdl._text import format_table, mark_macro
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
@@ -50,7 +50,8 @@ class Importance:
         table = format_table(
             [(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.list_feature_importances()], align="<><"
         )
-        return f"{self.metric} {self.score:.4g}; permutation importance (mean ± standard deviation)\n{table}"
+        score = f"{self.metric} {self.score:.4g}{mark_macro(self.metric)}"
+        return f"{score}; permutation importance (mean ± standard deviation)\n{table}"
 
     def list_feature_importances(self) -> list[tuple[str, float, float]]:
         """Return (feature, mean importance, standard deviation) for each feature."""

@@ -12,6 +12,7 @@ from typing import Any
 from typing_extensions import Self
 
 from sparkdl._counting import DISPLAY, use_value
+from sparkdl._text import mark_macro
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.plan import FitPlan
@@ -115,7 +116,8 @@ class FitProgressDisplay:
         except SparkdlError as error:
             log.warning("the model is trained, but could not be tested: %s", error)
             return
-        text = "\n".join(f"test {name} {value:.4f}" for name, value in metrics.items() if isinstance(value, float))
+        scalars = {name: value for name, value in metrics.items() if isinstance(value, float)}
+        text = "\n".join(f"test {name} {value:.4f}{mark_macro(name)}" for name, value in scalars.items())
         log.info("%s", text)
         self._progress.write_notice(text)
         if self._cell is not None:

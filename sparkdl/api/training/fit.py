@@ -114,7 +114,7 @@ def fit(
     schedule: Schedule | TorchScheduler | str | Mapping[str, Any] | None = None,
     training: Training | Mapping[str, Any] | None = None,
     strategy: Strategy | str | Mapping[str, Any] | None = None,
-    metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
+    metrics: Sequence[Metric | str | Mapping[str, Any] | Callable[..., Any]] = (),
     callbacks: Sequence[Callback] | Callback = (),
     checkpoints: CheckpointPlan | Mapping[str, Any] | str | os.PathLike[str] | None = None,
     weights: TrainedModel | str | os.PathLike[str] | None = None,
@@ -175,6 +175,12 @@ def fit(
         training: Epochs, batch size and other hyperparameters. The fit chooses those that you omit.
         strategy: How training is distributed. Defaults to `Auto`.
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
+            A function `f(y_true, y_pred)` gets all validation rows after each epoch, or all training rows if there are
+            none. It gets labels, or probabilities if its second parameter's name contains "prob" or "score": (N,) for
+            the greater of two labels or for `pos_label`, and otherwise (N, K) in sorted order. Tags are a matrix of 0
+            and 1, and pixels and words count as rows. Rows of weight 0 are left out, and a parameter `sample_weight`
+            gets the other weights. One result per row is averaged. Beyond 2 million rows, or 6 million true values,
+            predictions and weights together, the function is left out with a warning.
         callbacks: Callbacks, which run on the driver.
         checkpoints: A checkpoint folder or a `CheckpointPlan`. Repeating the call resumes from that folder.
         weights: A model to fine-tune, or its folder. Its classes and feature scaling are kept, and the output layer

@@ -16,6 +16,7 @@ from sparkdl.api.torch.splitting import (
     list_idle_parameters,
     verify_and_adapt,
 )
+from sparkdl.api.training._habits import list_habit_warnings
 from sparkdl.api.training._loss_groups import warn_of_few_negatives
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
@@ -231,6 +232,7 @@ def plan_for_data(
     scaled = settings._scale_learning_rate(fit_spec, len(placement.rank_by_partition))
     adapted = get_traits(strategy).adapt_task(scaled)
     has_statistics = get_statistics(info) is not None
+    departures += [Departure(logging.WARNING, warning) for warning in list_habit_warnings(request, adapted)]
     decisions = [
         Decision(DEFAULT, _list_default_arguments(request)),
         *request.decisions,

@@ -46,7 +46,7 @@ def evaluate_on_validation_rows(
     trained: TrainedModel, metrics: Sequence[Metric], task: FitSpec, shards: Shards, backend: Backend
 ) -> dict[str, Any]:
     """Compute a model's loss and metrics on the validation rows of a fit. Return {} if there are none."""
-    return _evaluate_on_split(trained, metrics, task, shards, backend, "valid")
+    return _evaluate_on_split(trained, metrics, task, shards, backend, "valid") if task.info.valid_rows else {}
 
 
 def _evaluate_on_split(
@@ -55,6 +55,7 @@ def _evaluate_on_split(
     metric_set = MetricSet(trained.model.loss, tuple(metrics), trained.model.out_shape)
     model, weights = refreeze(trained.model, trained.params, task.model.layout.constants)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metric_set, teacher=None)
+    metric_set = evaluation.evaluation_metrics if split == "valid" else metric_set
     depth = choose_tree_depth(len(shards.handles), 8 * metric_set.accumulator_size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(weights) as params:
         evaluate = partial(evaluate_shard if split == "valid" else _evaluate_training_rows, shared, params)

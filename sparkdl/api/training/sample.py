@@ -100,9 +100,7 @@ def collect_samples(
     requests = []
     for split, counts in splits.items():
         is_scored = metrics is not None and split == [*splits][-1]
-        label_rows = min(MAX_LABEL_ROWS, MAX_VALUES / width)
-        if is_scored:
-            label_rows = min(label_rows, count_scorable_rows(trained))
+        label_rows = count_scored_rows(trained) if is_scored else min(MAX_LABEL_ROWS, MAX_VALUES / width)
         feature_rows = min(MAX_FEATURE_ROWS, MAX_VALUES / (columns + width))
         feature_stride = _choose_stride(counts, feature_rows) if columns else 0
         requests.append(_Request(split, counts, _choose_stride(counts, label_rows), feature_stride, is_scored))
@@ -130,6 +128,11 @@ def _pays_to_spread(model: Model, params: Array, info: DataInfo, rows: Rows) -> 
         work *= np.count_nonzero(x) / x.size
     # The boundaries of the shards would change which rows a loss compares.
     return not model.loss.compared_rows and work > max(MIN_SPREAD_WORK, BYTE_WORK * params.nbytes)
+
+
+def count_scored_rows(trained: TrainedModel) -> float:
+    """Return the most rows on which `collect_samples` scores a model."""
+    return max(MIN_ROWS, min(MAX_VALUES / math.prod(trained.data.target_shape), count_scorable_rows(trained)))
 
 
 def count_scorable_rows(trained: TrainedModel) -> float:
@@ -222,12 +225,13 @@ def _score_shard(
     (part,) = _read_shard([request._replace(feature_stride=0)], handle)
     if part.targets is None:
         return metrics.create_accumulator()
+    first_row = sum(request.counts[: handle.part])
     with np.errstate(all="ignore"):
-        return _score(model, params, info, metrics, _concatenate([part.targets], info))
+        return _score(model, params, info, metrics, _concatenate([part.targets], info), first_row)
 
 
-def _score(model: Model, params: Array, info: DataInfo, metrics: MetricSet, rows: Rows) -> Array:
-    sums = metrics.create_accumulator()
+def _score(model: Model, params: Array, info: DataInfo, metrics: MetricSet, rows: Rows, first_row: int = 0) -> Array:
+    sums = metrics.create_accumulator(first_row=first_row)
     step = model.loss.compared_rows or model.choose_inference_batch_size(params.dtype)
     for start in range(0, len(rows.y), step):
         x, y, w = (part[start : start + step] for part in rows)

@@ -46,6 +46,7 @@ from sparkdl.tasks.registry import (
 )
 from sparkdl.train import Callback, FitSpec, Metric, Training
 from sparkdl.train.config import Effort
+from sparkdl.train.metrics.function import bind_functions, wrap_function
 
 if TYPE_CHECKING:
     from sparkdl.nn.onnx import ImportedNetwork
@@ -73,7 +74,7 @@ class FitSettings:
     optimizer: Optimizer | str | Table | None = None
     schedule: Schedule | str | Table | None = None
     training: Training = field(default_factory=Training)
-    metrics: Sequence[Metric | str | Table] = ()
+    metrics: Sequence[Metric | str | Table | Callable[..., Any]] = ()
     callbacks: Sequence[Callback] = ()
     scale_lr: bool = False
 
@@ -106,8 +107,7 @@ class FitSettings:
         object.__setattr__(self, "callbacks", resolve_callbacks(self.callbacks))
         for section in ("loss", "optimizer", "schedule"):
             object.__setattr__(self, section, resolve_component(section, getattr(self, section)))
-        metrics = (self.metrics,) if isinstance(self.metrics, str | Mapping | Metric) else self.metrics or ()
-        object.__setattr__(self, "metrics", tuple(resolve_component("metrics", metric) for metric in metrics))
+        object.__setattr__(self, "metrics", resolve_metrics(self.metrics))
 
     @property
     def hyperparameter_preset(self) -> Preset | None:
@@ -193,7 +193,7 @@ class FitSettings:
         ]
         assert chosen.loss is not None
         requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss).choose_metrics_for_data(info)
-        metrics = recipe.choose_metrics(info, requested, chosen.loss)
+        metrics = bind_functions(recipe.choose_metrics(info, requested, chosen.loss), info.classes)
         model, metric_set, info = build_model(recipe.build_network(info, origin), chosen.loss, metrics, info)
         if grows_batches and self._takes_network_rules(recipe, info.spec, origin.is_warm_start):
             tuned = networks.fill_components(given._replace(loss=chosen.loss), info, model, origin.is_warm_start)
@@ -302,6 +302,12 @@ def resolve_training_options(value: Training | Mapping[str, Any] | None, effort:
     """Convert the arguments `training` and `effort` of `fit` to a `Training`. None gives the defaults."""
     training: Training = Training() if value is None else convert_argument_to_config(Training, value, "training")
     return training if effort is None else replace(training, effort=effort)
+
+
+def resolve_metrics(value: Any, source: str = "fit") -> tuple[Metric, ...]:
+    """Convert one metric, several or None to objects. A metric is a name, a dict, a `Metric` or a function."""
+    listed = (value,) if isinstance(value, str | Mapping | Metric) or callable(value) else value or ()
+    return tuple(resolve_component("metrics", wrap_function(metric), source) for metric in listed)
 
 
 def resolve_callbacks(value: object) -> tuple[Callback, ...]:

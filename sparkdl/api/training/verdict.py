@@ -19,7 +19,7 @@ from sparkdl.api.training._loss_groups import list_group_warnings
 from sparkdl.api.training._predicted_labels import CHANCE_SCORE, check_predicted_labels
 from sparkdl.api.training.baseline import choose_scoring_stride, predict_constant, score_baseline
 from sparkdl.api.training.quantiles import _evaluate_on_split
-from sparkdl.api.training.sample import Rows, collect_samples
+from sparkdl.api.training.sample import Rows, collect_samples, count_scored_rows
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
 from sparkdl.nn.transforms.running_statistics import iter_running_statistics
@@ -90,7 +90,7 @@ def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequ
     if trained.saved_epoch is None or is_extended or may_be_overwritten or not task.info.valid_rows:
         return {}
     record = trained.saved_record
-    return {name: record[f"val_{name}"] for name in task.metrics.names if f"val_{name}" in record}
+    return {name: record[f"val_{name}"] for name in task.evaluation_metrics.names if f"val_{name}" in record}
 
 
 def _compute_verdict(
@@ -113,6 +113,8 @@ def _compute_verdict(
         return _compare_with_measured_baseline(own, recorded, split, rows, chance)
     columns = own.count_leak_candidates(list_leak_candidates(info))
     metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
+    if rows <= count_scored_rows(trained):  # a function is never computed on a sample
+        metric_set = replace(metric_set, rows=rows)
     constants = None if divided else task.model.layout.constants
     samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set, constants)
     train = samples["train"]

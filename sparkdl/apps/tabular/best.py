@@ -90,10 +90,11 @@ def _build_scorer(
     selectors = [each for each in copy_epoch_selectors(loop.callbacks) if each.monitor.startswith("val_")]
     monitor, mode = (selectors[-1].monitor, selectors[-1].mode) if selectors else ("val_loss", "auto")
     sign = -get_metric_direction(monitor, mode)
+    needed_rows = 0 if monitor.removeprefix("val_") in loop.planned.metrics.names else sum(len(y) for _, y, _ in folds)
 
     def measure(picks: Sequence[int]) -> float:
         members, *rest = model.out_shape
-        metrics = MetricSet(model.loss, loop.planned.metrics.metrics, (members * len(picks), *rest))
+        metrics = MetricSet(model.loss, loop.planned.metrics.metrics, (members * len(picks), *rest), rows=needed_rows)
         sums = metrics.create_accumulator()
         for by_variant, (_, y, w) in zip(outputs, folds, strict=True):
             z = np.stack([by_variant[pick] for pick in picks], axis=1)

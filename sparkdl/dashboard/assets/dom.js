@@ -45,7 +45,7 @@ function formatDuration(seconds) {
 
 const capitalize = (text) => (/^(auc|r?mse|mae|r2)$/.test(text) ? text.toUpperCase() : text.charAt(0).toUpperCase() + text.slice(1).replace(/ iou$/, " IoU"));
 
-/** Turn a metric name into a label: val_top_5 -> validation top 5. */
-const title = (name) => name.replace(/^val_/, "validation ").replaceAll("_", " ");
+/** Turn a metric name into a label: val_top_5 -> validation top 5, and f1 -> f1 (macro). */
+const title = (name) => name.replace(/^(val_|training_)?(f1|precision|recall)$/, "$& (macro)").replace(/^val_/, "validation ").replaceAll("_", " ");
 /** Label a metric of the history with its rows: loss -> training loss. */
 const splitTitle = (name) => title(name.startsWith("val_") ? name : `training_${name}`);

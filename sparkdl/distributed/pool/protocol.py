@@ -48,7 +48,7 @@ def build_answer_schemas(task: FitSpec) -> dict[str, MessageSchema]:
     return {kind: common[kind] for kind in (ALIVE, MessageKind.KERNELS, MessageKind.USAGE, MessageKind.FAILED)} | {
         MessageKind.HELLO: MessageSchema({"host": str, "pid": int, "parent": int}),
         GRADIENT: MessageSchema(profile, metrics | {"vec": np.empty(length, task.training.dtype)}),
-        VALIDATE: MessageSchema(profile, metrics),
+        VALIDATE: MessageSchema(profile, {"metrics": task.evaluation_metrics.create_accumulator()}),
         READ: MessageSchema(),
         WRITE: MessageSchema(),
     }
@@ -57,4 +57,4 @@ def build_answer_schemas(task: FitSpec) -> dict[str, MessageSchema]:
 def compute_message_limit(task: FitSpec) -> int:
     """Return the maximum size in bytes of the arrays in a message, in either direction."""
     vector_bytes = StepVector.compute_buffer_length(task.model.layout) * np.dtype(task.training.dtype).itemsize
-    return max(CHUNK_BYTES, vector_bytes + task.metrics.create_accumulator().nbytes)
+    return max(CHUNK_BYTES, vector_bytes + 8 * task.evaluation_metrics.accumulator_size)

@@ -36,7 +36,7 @@ class MicrobatchSplitter:
         self._cut, self._own = cut, grid.get_coordinates(rank).slice
         self._readers = [grid.get_data_loading_rank(r) for r in grid.get_tensor_parallel_ranks(rank)]
         self._parts = [ShardBatchSampler(task, reader) for reader in self._readers]
-        self._valid = [task.info.valid_counts[reader] for reader in self._readers]
+        self._valid = [task.evaluated_counts[reader] for reader in self._readers]
         self.rows = self._parts[self._own]
 
     def list_microbatches(self, epoch: int, step: int) -> list[Microbatch]:

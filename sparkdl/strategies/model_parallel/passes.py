@@ -106,7 +106,9 @@ class PipelineStageRunner:
     def evaluate(self) -> Array:
         """Compute validation metric sums on the last stage; other stages return zeros."""
         task, params = self.context.task, self.context.run.params
-        sums, most = task.metrics.create_accumulator(), task.model.choose_inference_batch_size(params.dtype)
+        metrics = task.evaluation_metrics
+        sums = metrics.create_accumulator(first_row=sum(task.evaluated_counts[: self.reader]))
+        most = task.model.choose_inference_batch_size(params.dtype)
         pieces = self.microbatches.list_validation_batch_sizes(most)
         order = [work for work in self.list_scheduled_passes("gpipe", len(pieces)) if work.kind == "forward"]
         with np.errstate(all="ignore"):
@@ -114,9 +116,9 @@ class PipelineStageRunner:
                 ctx = Ctx(keep=False, exchange=self.build_communication_hooks(pieces[work.microbatch]))
                 z = self.stage.forward(params, work.chunk, x, ctx)[0]
                 if self.includes_last_layer(work) and self.classes is not None:
-                    task.metrics.update_from_ranks(sums, *self.classes(z, y, w).top_k_metric_inputs)
+                    metrics.update_from_ranks(sums, *self.classes(z, y, w).top_k_metric_inputs)
                 elif self.includes_last_layer(work):
-                    task.metrics.update(sums, z, y, w)
+                    metrics.update(sums, z, y, w)
                 else:
                     self.send_activations(z, y, w)
         self.flush()
@@ -164,7 +166,7 @@ class PipelineStageRunner:
     ) -> Iterator[Batch]:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
         counts = [self.microbatches.get_local_sample_count(piece) for piece in batch_sizes]
-        read = worker.reader.iter_validation_batches(max_rows)
+        read = worker.iter_evaluated_batches(max_rows)
         rest = (
             self.post_activation_receive(work, counts[work.microbatch])
             for work in passes

@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
+from sparkdl.train.metrics import MetricSet
 from sparkdl.train.state import TrainState
 
 MonitorMode = Literal["auto", "min", "max"]
@@ -64,6 +65,14 @@ def get_metric_direction(monitor: str, mode: MonitorMode = "auto") -> int:
     if mode not in ("min", "max"):
         raise ConfigError(f'mode must be "auto", "min" or "max"; got {mode!r}.')
     return 1 if mode == "max" else -1
+
+
+def require_known_direction(metrics: MetricSet, monitor: str | None, mode: str | None) -> None:
+    """Raise ConfigError if a function's direction would be guessed from the start of its name, as for `f1_loss`."""
+    for function in metrics.functions:
+        is_known = function.is_from_sklearn or function.name in HIGHER_IS_BETTER + LOWER_IS_BETTER
+        if mode == "auto" and not is_known and monitor in (function.name, f"val_{function.name}"):
+            raise ConfigError(f'mode="auto" cannot infer the direction of {monitor!r}. Set mode="min" or "max".')
 
 
 @dataclass

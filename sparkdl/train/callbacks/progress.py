@@ -13,6 +13,7 @@ from typing import Any, TextIO
 
 from typing_extensions import Self
 
+from sparkdl._text import mark_macro
 from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.state import TrainState
 
@@ -293,7 +294,7 @@ def format_epoch_line(
     epoch = str(logs["epoch"])
     parts = [f"epoch {epoch.rjust(len(str(epochs)))}/{epochs}" if epochs else f"epoch {epoch}"]
     parts += [
-        f"{labels.get(name, name)} {format_metric(name, value)}"
+        f"{labels.get(name, name)} {format_metric(name, value)}{mark_macro(name)}"
         for name, value in logs.items()
         if name not in NOT_SHOWN and not name.endswith("_s") and isinstance(value, int | float)
     ]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
+from sparkdl._text import MACRO_AVERAGES
 from sparkdl._typing import Array, Shape
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
@@ -44,6 +45,7 @@ from sparkdl.train.metrics.classification import (
     TrueClassRankMetric,
 )
 from sparkdl.train.metrics.entities import EntityF1
+from sparkdl.train.metrics.function import FunctionMetric
 from sparkdl.train.metrics.regression import (
     R2,
     Coverage,
@@ -80,8 +82,9 @@ METRICS: dict[str, type[Metric]] = {
     "rmse": RootMeanSquaredError,
     "top_k": TopKAccuracy,
 }
+BINARY_NAMES = {f"{name}_binary": (METRICS[name], {"average": "binary"}) for name in MACRO_AVERAGES}
 _FAMILY = ClassRegistry(METRICS, tag="kind")
-_SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY)
+_SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY, short_names=BINARY_NAMES)
 
 
 def encode_metric(metric: Metric) -> dict[str, Any]:
@@ -166,6 +169,8 @@ class MetricSet:
         metrics: Metrics with distinct names.
         out_shape: Shape of the network's output for one row.
         targets: Names of the predicted values. If given, each is also scored alone, as "metric/target".
+        rows: The number of rows that all accumulators will see together. Metric functions need it, and are otherwise
+            left out.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -175,6 +180,7 @@ class MetricSet:
     metrics: tuple[Metric, ...]
     out_shape: Shape
     targets: tuple[str, ...] = field(default=(), kw_only=True)
+    rows: int = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
@@ -194,7 +200,7 @@ class MetricSet:
                     f"such as {' or '.join(m.name for m in default_metrics(self.loss))}."
                 )
             fits = _predicts_probabilities(self.loss) if metric.target == "classes" else self.loss.target == "values"
-            if not fits:
+            if not fits and not isinstance(metric, FunctionMetric):
                 kind = "probabilities of classes" if metric.target == "classes" else "values"
                 raise InvalidValueError(
                     f"{metric.name} compares {kind}, which {type(_unwrap_loss(self.loss)).__name__} does not predict. "
@@ -217,9 +223,46 @@ class MetricSet:
         """Number of running sums needed to compute the loss and all metrics."""
         return self._accumulator_end_offsets[-1]
 
-    def create_accumulator(self) -> Array:
-        """Create a vector of zeros in which `update` accumulates the running sums of the loss and metrics."""
-        return np.zeros(self.accumulator_size)
+    @cached_property
+    def functions(self) -> list[FunctionMetric]:
+        """The metric functions, with room for `rows` rows even if that exceeds their limit."""
+        is_tagged = self.loss.target == "values" and self.loss.from_logits
+        options: dict[str, Any] = {"kind": "tags" if is_tagged else self.loss.target}
+        options |= {"quantiles": len(self._quantile_levels), "rows": self.rows * self._positions_per_row}
+        return [
+            replace(metric, shape=self._get_prediction_shape(metric), **options)
+            for metric in self.metrics
+            if isinstance(metric, FunctionMetric)
+        ]
+
+    @property
+    def _positions_per_row(self) -> int:
+        is_per_position = isinstance(self.loss, PerPosition)
+        return math.prod(self.loss.infer_prediction_shape(self.out_shape)[:-1]) if is_per_position else 1
+
+    def list_warnings(self, is_weighted: bool) -> Iterator[str]:
+        """Yield warnings about metrics that are left out, or that may not measure what the user expects."""
+        for function in self.functions:
+            yield from function.list_warnings(function.kind != "values", is_weighted)
+            if function.rows > function.max_rows:
+                yield (
+                    f"the metric {function.name} is left out: a function gets at most "
+                    f"{function.max_rows // self._positions_per_row:,} rows of this model; got {self.rows:,}. "
+                    "Validate or evaluate on fewer rows, or write it as a subclass of Metric"
+                )
+
+    def create_accumulator(self, *, first_row: int = 0) -> Array:
+        """Create a vector in which `update` accumulates the running sums of the loss and metrics.
+
+        Args:
+            first_row: The position among `rows` of the first row that this accumulator will see.
+        """
+        acc = np.zeros(self.accumulator_size)
+        if first_row:
+            for metric, sums in self._split_sums_by_metric(acc):
+                if isinstance(metric, FunctionMetric):
+                    sums[0] = first_row * self._positions_per_row
+        return acc
 
     def update(self, acc: Array, z: Array, y: Array, w: Array | None, known: tuple[float, float] | None = None) -> None:
         """Add a batch's contribution to the running sums of the loss and metrics, in place.
@@ -368,7 +411,9 @@ class MetricSet:
     def _reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
         """A tuple (name, metric, output index) for each reported value. An index of None means all outputs."""
         entries: list[tuple[str, Metric, int | None]] = [
-            (m.name, self._configure_metric_from_loss(m, None), None) for m in self.metrics
+            (m.name, self._configure_metric_from_loss(m, None), None)
+            for m in self.metrics
+            if not isinstance(m, FunctionMetric)
         ]
         for metric in self.metrics:
             if type(metric) in METRICS.values() and not isinstance(metric, RecallAtK):  # others may need whole rows
@@ -376,7 +421,7 @@ class MetricSet:
                     (f"{metric.name}/{name}", self._configure_metric_from_loss(metric, i), i)
                     for i, name in enumerate(self.targets)
                 ]
-        return entries
+        return [*entries, *((f.name, f, None) for f in self.functions if 0 < f.rows <= f.max_rows)]
 
     @cached_property
     def _quantile_levels(self) -> tuple[float, ...]:

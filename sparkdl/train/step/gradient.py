@@ -344,15 +344,24 @@ class ShardWorker:
             params: Flat parameter vector.
             outputs: Replacement forward pass, for workers that hold only part of the model.
         """
-        metrics = self.task.metrics
+        metrics = self.task.evaluation_metrics
         model = self.task.model
-        acc = metrics.create_accumulator()
+        own = self.share.valid if self.task.info.valid_rows else self.share.train
+        earlier = sum(self.task.evaluated_counts[: self.reader.handle.part])
+        acc = metrics.create_accumulator(first_row=earlier + (own.start or 0))
         outputs = outputs or partial(self.threads.compute_model_outputs, model, params)
         rows = model.loss.compared_rows or model.choose_inference_batch_size(params.dtype)
         with np.errstate(all="ignore"):
-            for x, y, w in self.reader.iter_validation_batches(rows, self.share.valid):
+            for x, y, w in self.iter_evaluated_batches(rows):
                 metrics.update(acc, outputs(x), y, w)
         return PartialResult(np.zeros(0, params.dtype), acc)
+
+    def iter_evaluated_batches(self, rows: int) -> Iterator[tuple[Array, Array, Array | None]]:
+        """Read this worker's part of `FitSpec.evaluated_counts`, in batches of at most `rows` rows."""
+        if self.task.evaluated_counts == self.task.info.valid_counts:
+            return self.reader.iter_validation_batches(rows, self.share.valid)
+        own = np.arange(self.reader.train_rows)[self.share.train]
+        return (self.reader.read_training_batch(own[at : at + rows]) for at in range(0, len(own), rows))
 
     def close(self) -> None:
         """Stop the threads and close the shard."""

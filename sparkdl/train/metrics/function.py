@@ -1,0 +1,193 @@
+"""A plain function of the true and the predicted values as a metric.
+
+A function has no running sums. Its accumulator instead has a place for every row, which one worker fills and the others
+leave at zero, so adding the workers' accumulators gathers the rows. Only evaluations reserve these places.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from sparkdl._text import MACRO_AVERAGES
+from sparkdl._typing import Array, Label, Shape
+from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.train.history import NOT_PLOTTED
+from sparkdl.train.metrics.base import Metric
+
+MAX_VALUES = 6_000_000  # of one function's accumulator
+RESERVED_NAMES = {"loss", "seconds", *NOT_PLOTTED, *MACRO_AVERAGES}
+NEEDS_PROBABILITIES = re.compile("roc_auc|log_loss|average_precision|brier|_curve|argmax")  # among the called names
+
+
+@dataclass(frozen=True)
+class FunctionMetric(Metric):
+    """Calls `function(y_true, y_pred)` once, on all rows of an evaluation. `fit` describes the arguments.
+
+    Attributes:
+        function: The user's function.
+        key: The metric's name.
+        classes: The class labels in index order, if the data has any.
+        kind: Whether the model predicts "values", one of several "classes", or independent "tags".
+        shape: The shape of one prediction.
+        quantiles: The number of predicted quantiles, which share one true value.
+        rows: The number of rows, pixels or steps to reserve.
+    """
+
+    target = "values"
+
+    function: Callable[..., Any]
+    key: str
+    classes: tuple[Label, ...] = ()
+    kind: str = "values"
+    shape: Shape = ()
+    quantiles: int = 0
+    rows: int = 0
+
+    @property
+    def name(self) -> str:
+        return self.key
+
+    @property
+    def is_from_sklearn(self) -> bool:
+        """Whether the function is one of scikit-learn's, whose names and arguments follow its conventions."""
+        return str(getattr(_unwrap(self.function), "__module__", "")).startswith("sklearn.")
+
+    @property
+    def _parameters(self) -> Mapping[str, inspect.Parameter]:
+        try:
+            return inspect.signature(self.function).parameters
+        except ValueError:  # a compiled function
+            return {}
+
+    @property
+    def _takes_probabilities(self) -> bool:
+        is_log_loss = self.is_from_sklearn and "log_loss" in _unwrap(self.function).__name__  # older ones take y_pred
+        return is_log_loss or bool(re.search("prob|score", "".join([*self._parameters][1:2])))
+
+    @property
+    def _widths(self) -> tuple[int, int]:
+        """The numbers of true and of predicted values that are kept of each row."""
+        width = math.prod(self.shape)
+        if self.kind == "classes":
+            return 1, max(2, width) if self._takes_probabilities else 1
+        return 1 if self.quantiles else width, width
+
+    @property
+    def max_rows(self) -> int:
+        """The most rows, pixels or steps that the function can be given."""
+        return MAX_VALUES // (1 + sum(self._widths))
+
+    def accumulator_size(self, out_shape: Shape) -> int:
+        return 1 + self.rows * (1 + sum(self._widths))  # the next row to fill, and each row's weight and values
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        if self.kind == "classes":
+            pred = np.hstack([1 - pred, pred]) if pred.shape[1] == 1 else pred
+            pred = pred if self._takes_probabilities else np.where(np.isnan(pred[:, 0]), np.nan, pred.argmax(axis=1))
+        true, predicted = self._widths
+        values = np.column_stack([w, y.reshape(len(y), true), pred.reshape(len(y), predicted)])
+        acc[1:].reshape(self.rows, -1)[int(acc[0]) :][: len(y)] = values
+        acc[0] += len(y)
+
+    def result(self, acc: Array) -> float | list[Any]:
+        rows = acc[1:].reshape(self.rows, -1)
+        rows = rows[rows[:, 0] > 0]
+        if not len(rows) or not np.isfinite(rows).all():
+            return math.nan
+        w = rows[:, 0]
+        y, pred, options = self._build_arguments(*np.split(rows[:, 1:], self._widths[:1], axis=1))
+        weights = self._parameters.get("sample_weight")
+        if weights is not None and (weights.default is weights.empty or (w != 1).any()):
+            options["sample_weight"] = w
+        try:
+            result = self.function(y, pred, **options)
+        except Exception as e:
+            raise ConfigError(
+                f"The metric {self.name} failed on y_true {y.shape} of {y.dtype} and y_pred {pred.shape} of "
+                f"{pred.dtype}: {type(e).__name__}: {e} Set a function's options with functools.partial."
+            ) from e
+        values = np.asarray(result)
+        if values.dtype.kind not in "biuf":
+            raise ConfigError(f"The metric {self.name} must return numbers; got a {type(result).__name__}.")
+        if values.shape[:1] == w.shape:
+            return float(np.average(values.reshape(len(w), -1).mean(axis=1), weights=w))
+        numbers: float | list[Any] = values.astype(np.float64).tolist()
+        return numbers
+
+    def _build_arguments(self, y: Array, pred: Array) -> tuple[Array, Array, dict[str, Any]]:
+        """Convert the kept values (N, width) to the function's two arguments and its keywords."""
+        if self.kind != "classes":
+            y, pred = (part[:, 0] if part.shape[1] == 1 else part.reshape(-1, *self.shape) for part in (y, pred))
+            if self.kind == "tags":
+                y = (y > 0.5).astype(np.int64)
+                pred = pred if self._takes_probabilities else (pred > 0.5).astype(np.int64)
+            return y, pred, {}
+        classes = np.array(self.classes or range(max(2, *self.shape)))
+        y = classes[y[:, 0].astype(np.int64)]
+        if not self._takes_probabilities:
+            return y, classes[pred[:, 0].astype(np.int64)], {}
+        labels = sorted(classes.tolist())
+        pred = pred[:, np.argsort(classes)] / pred.sum(axis=1, keepdims=True)  # the sums had float32's precision
+        defaults = {name: parameter.default for name, parameter in self._parameters.items()}
+        if len(labels) == 2:
+            pred = pred[:, 0 if defaults.get("pos_label") == labels[0] else 1]
+        return y, pred, {"labels": labels} if defaults.get("labels", ()) is None else {}
+
+    def list_warnings(self, predicts_classes: bool, is_weighted: bool) -> Iterator[str]:
+        """Yield the reasons to suspect that the function does not get what it expects."""
+        first = next(iter(self._parameters), "")
+        called = getattr(getattr(_unwrap(self.function), "__code__", None), "co_names", ())
+        if _get_name(self.function) not in (self.name, "lambda") and not self.is_from_sklearn:
+            yield f"a metric function is reported as {self.name}, because its name is taken. Rename the function"
+        if re.search("pred|output|logit", first):
+            yield f"the metric {self.name} gets the true values first, as {first!r}. Write it as f(y_true, y_pred)"
+        if predicts_classes and not self._takes_probabilities and NEEDS_PROBABILITIES.search(" ".join(called)):
+            yield f"the metric {self.name} gets predicted labels. For probabilities, name its second parameter y_proba"
+        if is_weighted and "sample_weight" not in self._parameters:
+            yield (
+                f"the metric {self.name} ignores data.weight, unless it returns one value per row. To get the weights, "
+                "give it a parameter sample_weight"
+            )
+
+
+def wrap_function(value: Any) -> Any:
+    """Convert a function to a metric, and return any other value unchanged."""
+    if not callable(value) or isinstance(value, Metric | type):
+        return value
+    metric = FunctionMetric(value, _get_name(value))
+    if {"estimator", "pred_decision"} & metric._parameters.keys() or metric._parameters.keys() == {"eval_pred"}:
+        raise InvalidTypeError(
+            f"A metric function must take (y_true, y_pred), with labels, probabilities or values; got {metric.name}"
+            f"({', '.join(metric._parameters)}). Pass a function such as sklearn.metrics.f1_score."
+        )
+    return metric
+
+
+def bind_functions(metrics: Sequence[Metric], classes: tuple[Label, ...]) -> tuple[Metric, ...]:
+    """Give each function among the metrics the data's classes, and a number after its name if that name is taken."""
+    taken = RESERVED_NAMES | {metric.name for metric in metrics if not isinstance(metric, FunctionMetric)}
+    bound = []
+    for metric in metrics:
+        if isinstance(metric, FunctionMetric):
+            names = (metric.name, *(f"{metric.name}_{number}" for number in range(2, len(metrics) + 2)))
+            metric = replace(metric, key=next(name for name in names if name not in taken), classes=classes)
+        taken.add(metric.name)
+        bound.append(metric)
+    return tuple(bound)
+
+
+def _get_name(function: Any) -> str:
+    named = function if hasattr(function, "__name__") else _unwrap(function)
+    return str(getattr(named, "__name__", type(named).__name__)).strip("<>")
+
+
+def _unwrap(function: Any) -> Any:
+    return _unwrap(function.func) if isinstance(function, partial) else function

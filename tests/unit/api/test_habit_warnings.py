@@ -1,0 +1,63 @@
+"""Arguments that mean something else in other libraries get one warning."""
+
+import io
+
+import numpy as np
+import pandas as pd
+import pytest
+from PIL import Image
+
+import sparkdl
+from sparkdl import nn, optim
+from tests.support.pretrained import GOLDEN
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+QUIET = {"workers": 1, "epochs": 1, "training": {"dashboard": False}, "callbacks": [sparkdl.Progress(quiet=True)]}
+BERT = str(GOLDEN / "bert")
+TEXTS = pd.DataFrame({"text": ["where is my card", "the fee is high"] * 4, "topic": ["card", "fee"] * 4})
+PIXELS = np.random.default_rng(0).integers(0, 256, (8, 4, 4, 3), np.uint8)
+IMAGENET = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
+
+RATES = {
+    "lr": (BERT, {"lr": 2e-5}, 1),
+    "optimizer": (BERT, {"optimizer": optim.AdamW(5e-5)}, 1),
+    "low peak": (BERT, {"schedule": optim.OneCycle(max_factor=0.04)}, 1),
+    "high peak": (BERT, {"lr": 2e-5, "batch_size": 2, "schedule": optim.OneCycle(max_factor=50)}, 0),
+    "multiplier": (BERT, {"optimizer": optim.AdamW(2e-5, rates={"*/lora_?": 20})}, 0),
+    "rate of adapters": (BERT, {"lr": 2e-4}, 0),
+    "default": (BERT, {}, 0),
+    "all weights": ({"name": BERT, "tune": "full"}, {"lr": 2e-5}, 0),
+    "language model": (str(GOLDEN / "llama"), {"lr": 2e-5}, 1),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("net", "options", "count"), RATES.values(), ids=RATES)
+def test_rate_of_full_fine_tuning_for_adapters(net, options, count, caplog):
+    sparkdl.fit(TEXTS, net, label="topic", **options, **QUIET)
+    assert caplog.text.count("trains LoRA adapters") == count
+
+
+def encode_png(pixels):
+    file = io.BytesIO()
+    Image.fromarray(pixels).save(file, "PNG")
+    return file.getvalue()
+
+
+IMAGES = {
+    "files": ([encode_png(each) for each in PIXELS], IMAGENET, 1),
+    "arrays": (list(PIXELS.reshape(8, -1)), IMAGENET, 1),
+    "scaled": (list(PIXELS.reshape(8, -1)), IMAGENET | {"scale": 1 / 255}, 0),
+    "floats": (list(PIXELS.reshape(8, -1) / 255), IMAGENET, 0),
+    "means of bytes": (list(PIXELS.reshape(8, -1)), {"mean": [124, 116, 104], "std": [58, 57, 57]}, 0),
+}
+
+
+@pytest.mark.parametrize(("photos", "options", "count"), IMAGES.values(), ids=IMAGES)
+def test_mean_and_std_without_scale(photos, options, count, caplog):
+    rows = pd.DataFrame({"photo": photos, "side": [0, 1] * 4})
+    net = nn.Sequential((nn.BatchNorm(), nn.Flatten(), nn.Dense(2)))
+    model = sparkdl.fit(rows, net, sparkdl.DataSpec(["photo"], "side", shape=(4, 4, 3), **options), **QUIET)
+    assert caplog.text.count("data.scale = 1 / 255") == caplog.text.count("unit scale") == count
+    assert model.data.preprocess.scale == options.get("scale", 1)

@@ -1,0 +1,261 @@
+"""Functions as metrics give the value that scikit-learn computes from the model's predictions."""
+
+import io
+import logging
+from functools import partial
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn import metrics as sk
+
+import sparkdl
+from sparkdl import nn, strategies, tuning
+from sparkdl.api.training import sample
+from sparkdl.errors import ConfigError
+from sparkdl.train.metrics import function
+from sparkdl.train.metrics.regression import RowAveragedMetric
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+RNG = np.random.default_rng(0)
+X = RNG.normal(size=(90, 3))
+AMOUNT = 500 + 100 * X[:, 0] + 50 * RNG.normal(size=90)
+ROWS = pd.DataFrame(
+    {
+        "x": list(X),
+        "amount": AMOUNT,
+        "other": X[:, 1],
+        "high": (AMOUNT > 520).astype(int),
+        "left": (X[:, 1] > 0).astype(int),
+        "answer": np.where(AMOUNT > 520, "yes", "no"),
+        "size": np.array(["small", "medium", "large"])[np.digitize(AMOUNT, [450, 550])],
+        "w": RNG.uniform(0.2, 3, 90),
+    }
+)
+TRAIN, VALID = ROWS[:50], ROWS[50:]
+
+
+def fit(label, outputs, metrics, *, valid=VALID, spec=None, callbacks=(), training=None, **options):
+    net = nn.Sequential((nn.Dense(4), nn.Tanh(), nn.Dense(outputs)))
+    task = "regression" if "amount" in label else "multilabel" if isinstance(label, tuple) else "classification"
+    spec = {"features": ["x"], "label": label, "task": task} | (spec or {})
+    options = {"epochs": 2, "lr": 0.05, "batch_size": 16, "workers": 1} | options
+    training = {"dashboard": False} | (training or {})
+    callbacks = [sparkdl.Progress(quiet=True), *callbacks]
+    return sparkdl.fit(
+        TRAIN, net, spec, valid=valid, metrics=metrics, callbacks=callbacks, training=training, **options
+    )
+
+
+def assert_scores(model, expected):
+    """Check the history, the verdict, and an evaluation on several shards."""
+    history = {name.removeprefix("val_"): value for name, value in model.history[-1].items()}
+    for scores in (history, model.verdict.metrics, model.evaluate(VALID, 3)):
+        assert {name: scores[name] for name in expected} == pytest.approx(expected, rel=1e-4)
+
+
+def test_two_classes_give_labels_or_the_positive_probability():
+    by_label = [partial(sk.f1_score, pos_label="yes"), sk.matthews_corrcoef, sk.balanced_accuracy_score]
+    rarely_asked = partial(sk.average_precision_score, pos_label="no")
+    by_chance = [sk.roc_auc_score, sk.log_loss, partial(sk.brier_score_loss, pos_label="yes")]
+    model = fit("answer", 2, [*by_label, *by_chance, rarely_asked], classes=["yes", "no"])
+    yes, no = model.predict(VALID).T
+    expected = {getattr(f, "func", f).__name__: f(VALID.answer, model.predict_labels(VALID)) for f in by_label}
+    expected |= {getattr(f, "func", f).__name__: f(VALID.answer, yes) for f in by_chance}
+    assert_scores(model, expected | {"average_precision_score": rarely_asked(VALID.answer, no)})
+
+
+def test_probabilities_of_many_classes_are_sorted_by_label():
+    metrics = [partial(sk.roc_auc_score, multi_class="ovr"), sk.log_loss, "log_loss", sk.confusion_matrix]
+    model = fit("size", 3, metrics, classes=["small", "medium", "large"])
+    assert_scores(model, {"roc_auc_score": metrics[0](VALID["size"], model.predict(VALID)[:, ::-1])})
+    scores = model.evaluate(VALID[VALID["size"] != "large"], metrics=[sk.log_loss, "log_loss"])
+    assert scores["log_loss_2"] == pytest.approx(scores["log_loss"], rel=1e-5)
+    expected = sk.confusion_matrix(VALID["size"], model.predict_labels(VALID)).tolist()
+    assert model.history[-1]["val_confusion_matrix"] == expected
+
+
+def test_tags_and_several_targets_are_matrices():
+    model = fit(("high", "left"), 2, [partial(sk.f1_score, average="macro"), sk.roc_auc_score])
+    y, p = VALID[["high", "left"]], model.predict(VALID)
+    assert_scores(
+        model, {"f1_score": sk.f1_score(y, p > 0.5, average="macro"), "roc_auc_score": sk.roc_auc_score(y, p)}
+    )
+    model = fit(("amount", "other"), 2, sk.median_absolute_error, spec={"standardize_target": True})
+    expected = sk.median_absolute_error(VALID[["amount", "other"]], model.predict(VALID))
+    assert_scores(model, {"median_absolute_error": expected})
+
+
+def test_weights_are_used_or_said_to_be_ignored(caplog):
+    metrics = [sk.r2_score, lambda a, b: np.abs(a - b), sk.max_error]
+    model = fit("amount", 1, metrics, spec={"weight": "w"})
+    assert "max_error ignores data.weight" in caplog.text
+    assert "r2_score" not in caplog.text
+    y, p = VALID.amount, model.predict(VALID).ravel()
+    weighted = {"r2_score": sk.r2_score, "lambda": sk.mean_absolute_error}
+    expected = {name: f(y, p, sample_weight=VALID.w) for name, f in weighted.items()}
+    assert_scores(model, expected | {"max_error": sk.max_error(y, p)})
+
+
+def test_pixels_count_as_rows():
+    images = RNG.normal(size=(12, 4, 4, 1)).astype(np.float32)
+    masks = (images[..., 0] > 0.3).astype(int)
+    net = nn.Sequential((nn.Conv2D(2, 1),))
+    model = sparkdl.fit(
+        (images, masks), net, spec={"task": "segmentation"}, metrics=[sk.accuracy_score, "accuracy"], lr=0.1, epochs=1
+    )
+    scores = model.evaluate((images, masks), 3)
+    assert scores["accuracy_score"] == pytest.approx(scores["accuracy"])
+
+
+STRATEGIES = {
+    "tree": {"strategy": "tree_aggregate"},
+    "ring": {"strategy": "allreduce"},
+    "virtual": {"strategy": "allreduce", "training": {"virtual_workers": 4}},
+    "averaging": {"strategy": "model_averaging"},
+    "gossip": {"strategy": "gossip"},
+    "server": {"strategy": "parameter_server"},
+    "pipeline": {"strategy": strategies.ModelParallel(pipeline=2), "workers": 4},
+    "pool": {
+        "strategy": strategies.ParameterServer(consistency="bsp", redundant=True),
+        "training": {"virtual_workers": 6},
+    },
+    "elastic": {"strategy": strategies.ParameterServer(consistency="async", elastic=True)},
+    "dedicated": {"strategy": strategies.ParameterServer(servers=1, dedicated=True)},
+    "distbelief": {"strategy": "distbelief", "workers": 4},
+    "hogwild": {"strategy": "hogwild"},
+    "sites": {"strategy": "multi_site", "workers": 4},
+    "lbfgs": {"strategy": "lbfgs", "lr": None, "batch_size": None},
+    "tensor": {"strategy": strategies.ModelParallel(pipeline=1, tensor=2), "workers": 4},
+}
+
+
+@pytest.mark.quick_sample
+@pytest.mark.parametrize("valid", [VALID, pytest.param(None, marks=pytest.mark.long)], ids=["valid", "train"])
+@pytest.mark.parametrize("options", STRATEGIES.values(), ids=STRATEGIES)
+def test_every_strategy_passes_each_row_once(options, valid):
+    metrics = [sk.median_absolute_error, lambda y, _: y.sum()]
+    model = fit("amount", 1, metrics, valid=valid, **({"workers": 3} | options))
+    rows, prefix = (TRAIN, "") if valid is None else (VALID, "val_")
+    record = model.history[-1]
+    assert record[f"{prefix}lambda"] == pytest.approx(rows.amount.sum())
+    expected = sk.median_absolute_error(rows.amount, model.predict(rows))
+    assert record[f"{prefix}median_absolute_error"] == pytest.approx(expected, rel=1e-5)
+
+
+def f1_loss(y_true, y_pred):
+    return 1 - sk.f1_score(y_true, y_pred)
+
+
+def test_direction_is_not_guessed_from_a_prefix(tmp_path):
+    with pytest.raises(ConfigError, match="direction of 'val_f1_loss'"):
+        fit("high", 2, [f1_loss], callbacks=[sparkdl.EarlyStopping("val_f1_loss")])
+    with pytest.raises(ConfigError, match="direction of 'val_f1_loss'"):
+        fit("high", 2, [f1_loss], checkpoints={"folder": str(tmp_path), "keep_best": "val_f1_loss"})
+    for best in (sparkdl.BestModel("val_f1_loss", "min"), sparkdl.BestModel("val_f1_score")):
+        model = fit("high", 2, [f1_loss, sk.f1_score], callbacks=[best], epochs=5)
+        assert model.saved_epoch == 1 + np.argmin(model.history["val_f1_loss"])
+
+
+def test_search_ranks_by_a_function(tmp_path):
+    spec = sparkdl.DataSpec(["x"], "high")
+    space = {"training.batch_size": [8, 32]}
+    options = {"valid": VALID, "metrics": [f1_loss], "monitor": "val_f1_loss", "training": {"epochs": 2}}
+    with pytest.raises(ConfigError, match="direction"):
+        tuning.search(TRAIN, "mlp", spec, space, **options)
+    found = tuning.search(TRAIN, "mlp", spec, space, mode="min", folder=tmp_path, **options)
+    assert found.model.evaluate(VALID)["f1_loss"] == pytest.approx(found.results.val_f1_loss.min())
+
+
+def test_too_many_rows_leave_the_function_out_with_a_warning(monkeypatch, caplog):
+    monkeypatch.setattr(function, "MAX_VALUES", 3 * 39)
+    model = fit("high", 2, [f1_loss])
+    assert "at most 39 rows of this model; got 40" in caplog.text
+    assert "val_f1_loss" not in model.history
+    assert "f1_loss" in model.evaluate(VALID[:39])
+    assert "f1_loss" not in model.evaluate(ROWS)
+    assert "got 90" in caplog.text
+
+
+def test_verdict_never_computes_a_function_on_a_sample(monkeypatch):
+    monkeypatch.setattr(sample, "MIN_SPREAD_WORK", 0)
+    monkeypatch.setattr(sample, "BYTE_WORK", 0)
+    count = partial(fit, "high", 2, [lambda y, _: len(y)], valid=None, workers=3)
+    assert count().verdict.metrics["lambda"] == len(TRAIN)
+    monkeypatch.setattr(sample, "MAX_SCORED_ROWS", 20)
+    assert count().saved_record["lambda"] == len(TRAIN)
+
+
+def test_model_resumes_saves_and_compares_without_the_function(tmp_path):
+    fit("high", 2, [f1_loss], checkpoints=tmp_path / "run", epochs=1)
+    model = fit("high", 2, [f1_loss], checkpoints=tmp_path / "run")
+    plain = fit("high", 2, ["accuracy"])
+    np.testing.assert_array_equal(model.params, plain.params)
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    assert loaded.evaluate(VALID, metrics=[f1_loss])["f1_loss"] == model.history[-1]["val_f1_loss"]
+    assert "f1_loss is left out" in str(sparkdl.compare([model, model], VALID))
+    assert "f1_loss" in str(model.report(VALID))
+
+
+def test_mistakes_in_a_function_are_named(caplog):
+    def precision(pred, target):
+        return sk.roc_auc_score(pred, target)
+
+    fit("high", 2, [precision], epochs=1)
+    for text in ("reported as precision_2", "true values first", "y_proba"):
+        assert text in caplog.text
+    with pytest.raises(ConfigError, match=r"f1_score failed .*average"):
+        fit("size", 3, [sk.f1_score])
+    with pytest.raises(ConfigError, match="must return numbers"):
+        fit("high", 2, [lambda a, b: None])
+    with pytest.raises(TypeError, match="y_true, y_pred"):
+        fit("high", 2, [sk.make_scorer(sk.f1_score)])
+
+
+def test_macro_averages_say_so(caplog):
+    stream = io.StringIO()
+    model = fit("answer", 2, ["f1", "recall"], callbacks=[sparkdl.Progress(stream)])
+    (warning,) = (record.message for record in caplog.records if "macro" in record.message)
+    assert "'yes' alone, use f1_binary, recall_binary" in warning
+    shown = (model.history, model.verdict, model._repr_html_(), sparkdl.compare([model, model], VALID))
+    for text in (stream.getvalue(), *map(str, shown)):
+        assert "(macro)" in text
+    expected = sk.f1_score(VALID.answer, model.predict_labels(VALID), pos_label="yes")
+    assert model.evaluate(VALID, metrics=["f1_binary"])["f1_binary"] == pytest.approx(expected)
+    caplog.clear()
+    with caplog.at_level(logging.WARNING):
+        fit("size", 3, ["f1"], epochs=1)
+        fit("answer", 2, ["f1", "f1_binary"], epochs=1)
+    assert "macro" not in caplog.text
+
+
+class Bias(RowAveragedMetric):
+    name = "bias"
+
+    def update(self, acc, z, pred, y, w):
+        acc += w @ (pred.ravel() - y.ravel()), w.sum()
+
+
+@pytest.mark.long
+def test_estimator_takes_functions_and_saves_in_a_pipeline(spark, tmp_path):
+    from pyspark.ml import Pipeline, PipelineModel
+
+    from sparkdl.ml import NeuralNetworkRegressor
+
+    ROWS.to_parquet(tmp_path / "rows.parquet")
+    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
+    training = {"metrics": ["mae", Bias(), lambda y, p: np.median(np.abs(y - p))], "dashboard": False}
+    stage = NeuralNetworkRegressor(featuresCol="x", labelCol="amount", network="mlp", maxIter=1, training=training)
+    pipeline = Pipeline(stages=[stage.setNumWorkers(2)])
+    fitted = pipeline.fit(df)
+    (model,) = fitted.stages
+    assert {"lambda", "bias"} <= {name.removeprefix("val_") for name in model.summary.metrics}
+    expected = sk.median_absolute_error(ROWS.amount, model.trained.predict(ROWS))
+    assert model.evaluate(df)["lambda"] == pytest.approx(expected, rel=1e-4)
+    for name, saved, cls in (("estimator", pipeline, Pipeline), ("model", fitted, PipelineModel)):
+        saved.save(str(tmp_path / name))
+        loaded = cls.load(str(tmp_path / name))
+        (own,) = loaded.getStages() if cls is Pipeline else loaded.stages
+        assert own.getOrDefault("training") == {"metrics": [{"name": "mae"}], "dashboard": False}
