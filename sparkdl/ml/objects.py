@@ -10,7 +10,7 @@ from typing import Any
 from sparkdl._text import match_name
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
-from sparkdl.api.training.settings import resolve_component, resolve_metrics
+from sparkdl.api.training.settings import resolve_component
 from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
@@ -25,6 +25,7 @@ from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import STRATEGIES, PeerStrategy
 from sparkdl.train import Callback, Metric, Training
 from sparkdl.train.metrics import METRICS
+from sparkdl.train.metrics.function import wrap_function
 
 log = logging.getLogger(__name__)
 
@@ -118,13 +119,12 @@ def _normalize_dict_param(
     for key in value:
         if key not in kinds:
             raise location.build_unknown_key_error(key, kinds)
-    others = {key: item for key, item in value.items() if key != "metrics"}
-    converted = {key: SCHEMA.convert(kinds[key], item, location.locate_child(key)) for key, item in others.items()}
+    if isinstance(value.get("metrics"), list | tuple):
+        value = {**value, "metrics": list(map(wrap_function, value["metrics"]))}
+    converted = {key: SCHEMA.convert(kinds[key], item, location.locate_child(key)) for key, item in value.items()}
+    metrics = [SCHEMA.dump(m, Metric) if type(m) in METRICS.values() else m for m in converted.pop("metrics", ())]
     plain = {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
-    if "metrics" in value:
-        metrics = resolve_metrics(value["metrics"], SOURCE)
-        plain["metrics"] = [SCHEMA.dump(m, Metric) if type(m) in METRICS.values() else m for m in metrics]
-    return plain
+    return plain | {"metrics": metrics} if "metrics" in value else plain
 
 
 def _parse_network_param(value: Any, location: ConfigLocation) -> Any:

@@ -117,7 +117,7 @@ def collect_samples(
         with backend.share((model, params, info, metrics)) as shared:
             sums = backend.tree_aggregate(shards, partial(_score_shard, shared, last), operator.add, 1)
     else:
-        sums = _score(model, params, info, metrics, rows)
+        sums = _score(model, params, info, metrics, 0, rows)
     return samples | {last.split: samples[last.split]._replace(sums=sums)}
 
 
@@ -227,10 +227,10 @@ def _score_shard(
         return metrics.create_accumulator()
     first_row = sum(request.counts[: handle.part])
     with np.errstate(all="ignore"):
-        return _score(model, params, info, metrics, _concatenate([part.targets], info), first_row)
+        return _score(model, params, info, metrics, first_row, _concatenate([part.targets], info))
 
 
-def _score(model: Model, params: Array, info: DataInfo, metrics: MetricSet, rows: Rows, first_row: int = 0) -> Array:
+def _score(model: Model, params: Array, info: DataInfo, metrics: MetricSet, first_row: int, rows: Rows) -> Array:
     sums = metrics.create_accumulator(first_row=first_row)
     step = model.loss.compared_rows or model.choose_inference_batch_size(params.dtype)
     for start in range(0, len(rows.y), step):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._text import mark_macro
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
@@ -82,12 +83,13 @@ class PromotionVerdict:
             return f"The {self.metric} is unknown"
         baseline = "" if self.baseline is None else f"; baseline {format_number(self.baseline)}"
         within = " within one partition" if len(self.partitions) == 1 else ""
+        score = f"{self.metric} {format_number(new)}{mark_macro(self.metric)}"
         if old is None or self.interval is None or self.gain is None:
-            return f"{self.metric} {format_number(new)} on {rows:,} {self.unit}{baseline}"
+            return f"{score} on {rows:,} {self.unit}{baseline}"
         low, high = self.interval
         contrast = "" if self.contrast is None else f"; {_format_contrast(self.contrast)}"
         return (
-            f"{self.metric} {format_number(new)}, previously {format_number(old)}, on {rows:,} {self.unit}: "
+            f"{score}, previously {format_number(old)}, on {rows:,} {self.unit}: "
             f"{_format_metric_improvement(self.gain)} (95% interval{within}: {_format_metric_improvement(low)} to "
             f"{_format_metric_improvement(high)}){contrast}{baseline}"
         )
