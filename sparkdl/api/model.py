@@ -766,27 +766,25 @@ class TrainedModel:
             >>> model.evaluate(([[-1.0], [1.0]], ["left", "left"]))["accuracy"]
             0.5
         """
-        from sparkdl.api.inspection.evaluate import evaluate
-        from sparkdl.api.training.settings import resolve_metrics
+        from sparkdl.api.inspection.evaluate import convert_metrics, evaluate
 
         if np.ndim(workers):
             raise ConfigError(
                 "workers must be a number; got an array. For features and labels, write evaluate((x, y))."
             )
-        if metrics is not None:
-            if not self._task.stores_metrics:
-                raise ConfigError(f"The task {self._task.name!r} is evaluated by its own metrics. Omit metrics.")
-            return replace(self, metrics=resolve_metrics(metrics, "evaluate")).evaluate(data, workers, label=label)
         if label is not None:
-            return self._with_label(label).evaluate(data, workers)
+            return self._with_label(label).evaluate(data, workers, metrics=metrics)
         bound, data = bind_columns(self, data)
         if bound is not self:
-            return bound.evaluate(data, workers)
+            return bound.evaluate(data, workers, metrics=metrics)
         task = self._task
         rows = task.open_frame(convert_frame(data, self.data.spec))
         scorer = Scorer(self.model, self.params, self.data)
-        metrics = task.list_evaluation_metrics(self.metrics, self.data)
-        return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, metrics, workers)
+        chosen = convert_metrics(scorer, metrics) or task.list_evaluation_metrics(self.metrics, self.data)
+        own = task.evaluate_frame(self._network, rows)
+        if own and metrics:
+            raise ConfigError(f"The task {task.name!r} is evaluated by its own metrics; got {metrics!r}. Omit metrics.")
+        return own or evaluate(scorer, rows, chosen, workers)
 
     def _with_label(self, label: str) -> TrainedModel:
         """Return a copy that evaluates against another label column."""

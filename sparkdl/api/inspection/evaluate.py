@@ -17,12 +17,13 @@ from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import is_spark_frame, materialize_shards, read_rows
 from sparkdl.api.training.copies import has_clusters
 from sparkdl.backends.base import BroadcastRef
+from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, LabelMap, Placement, ShardHandle, ShardReader
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
-from sparkdl.train.metrics.function import bind_functions
+from sparkdl.train.metrics.function import bind_functions, list_metrics
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
@@ -51,6 +52,12 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     sums, excluded = sum_over_data_shards(scorer, data, functools.partial(sum_metrics, metric_set), reserve, workers)
     results = scorer._task.drop_undefined_metrics(metric_set.results(sums))
     return results | ({"unseen_label_rows": excluded} if excluded else {})
+
+
+def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
+    """Convert the `metrics` argument of `TrainedModel.evaluate` to the objects that suit the model's task."""
+    converted = (convert_argument_to_config(Metric, metric, "metrics") for metric in list_metrics(metrics))
+    return tuple(map(scorer._task.adapt_metric, converted))
 
 
 def sum_over_data_shards(

@@ -46,7 +46,7 @@ from sparkdl.tasks.registry import (
 )
 from sparkdl.train import Callback, FitSpec, Metric, Training
 from sparkdl.train.config import Effort
-from sparkdl.train.metrics.function import bind_functions, wrap_function
+from sparkdl.train.metrics.function import bind_functions, list_metrics
 
 if TYPE_CHECKING:
     from sparkdl.nn.onnx import ImportedNetwork
@@ -304,10 +304,9 @@ def resolve_training_options(value: Training | Mapping[str, Any] | None, effort:
     return training if effort is None else replace(training, effort=effort)
 
 
-def resolve_metrics(value: Any, source: str = "fit") -> tuple[Metric, ...]:
+def resolve_metrics(value: Any) -> tuple[Metric, ...]:
     """Convert one metric, several or None to objects. A metric is a name, a dict, a `Metric` or a function."""
-    listed = (value,) if isinstance(value, str | Mapping | Metric) or callable(value) else value or ()
-    return tuple(resolve_component("metrics", wrap_function(metric), source) for metric in listed)
+    return tuple(resolve_component("metrics", metric) for metric in list_metrics(value))
 
 
 def resolve_callbacks(value: object) -> tuple[Callback, ...]:

@@ -171,6 +171,12 @@ def wrap_function(value: Any) -> Any:
     return metric
 
 
+def list_metrics(value: Any) -> list[Any]:
+    """Convert one metric, several or None to a list, in which the functions are wrapped."""
+    listed = (value,) if isinstance(value, str | Mapping | Metric) or callable(value) else value or ()
+    return list(map(wrap_function, listed))
+
+
 def bind_functions(metrics: Sequence[Metric], classes: tuple[Label, ...]) -> tuple[Metric, ...]:
     """Give each function among the metrics the data's classes, and a number after its name if that name is taken."""
     taken = RESERVED_NAMES | {metric.name for metric in metrics if not isinstance(metric, FunctionMetric)}
