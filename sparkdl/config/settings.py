@@ -73,8 +73,8 @@ IGNORED_ON_RESUME = {
 EXACT_STRATEGIES = ("auto", "tree_aggregate", "allreduce", "model_parallel")  # equivalent to one worker
 OVERRIDE_SECTIONS = ("optimizer", "schedule")  # without a name these hold only overrides, so an added key is a change
 MAX_DIFFERENCES = 8
-# Increase the revision whenever the same rows and settings give other features or examples. A run keeps its own.
-NEWEST_REVISION = 4
+# Increase the revision when the same rows and settings give other features, examples or losses. A run keeps its own.
+NEWEST_REVISION = 5
 REVISION = "data.revision"
 
 

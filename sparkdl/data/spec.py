@@ -81,6 +81,10 @@ class _InferredTaskName(str):
     """
 
 
+class _NamedTaskName(_InferredTaskName):
+    """Marks a `DataSpec.task` that the user has named, and that has already set `target`."""
+
+
 class _StoredOptions(NamedTuple):
     """The reading options of a stored model, which apply as long as the spec keeps that model's version."""
 
@@ -347,11 +351,12 @@ class DataSpec:
         task = self.task
         if not isinstance(getattr(task, "name", task), str | None) or isinstance(task, type):
             raise ConfigError(f'data.task must be the name of a task, such as "regression"; got {task!r}.')
-        if isinstance(task, str) and task in TARGETS and type(task) is not _InferredTaskName:
+        if isinstance(task, str) and task in TARGETS and not isinstance(task, _InferredTaskName):
             object.__setattr__(self, "target", TARGETS[task])
         if self.task_name is None:
             inferred = "regression" if self.target == "values" else "classification"
-            object.__setattr__(self, "task", _InferredTaskName(inferred))
+            is_named = task == inferred and type(task) is not _InferredTaskName
+            object.__setattr__(self, "task", (_NamedTaskName if is_named else _InferredTaskName)(inferred))
         if self.replaces_task:
             object.__setattr__(self, "_replaced_task", self.task_name)
 
@@ -372,6 +377,14 @@ class DataSpec:
     def declares_classification(self) -> bool:
         """Whether the user has named the task "classification", which is also the default."""
         return self.task == "classification" and not isinstance(self.task, _InferredTaskName)
+
+    @property
+    def names_classification(self) -> bool:
+        """Whether the constructor got the task "classification". A stored spec does not record that.
+
+        :meta private:
+        """
+        return self.task == "classification" and isinstance(self.task, _NamedTaskName)
 
     @property
     def task_state(self) -> dict[str, Any] | None:

@@ -25,7 +25,7 @@ from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.autoconfig.tag_forms import decode_lists, find_annotated_text, find_word_column
 from sparkdl.api.sources import _open_source, is_spark_frame
-from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
+from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss, resolve_position_loss
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
@@ -44,10 +44,9 @@ from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import measure_multi_hot, repeat_items
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import LABEL_PADDING
-from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
+from sparkdl.nn import Layer, Loss, PerPixel
 from sparkdl.nn.losses.pixels import PerPosition
-from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import MULTILABEL, TASKS, rules_out_classes, takes_classes
 
@@ -237,6 +236,7 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
         has_files = is_binary_type(kind) or is_file_struct_type(kind)
         # A function receives nested lists as they are, and so does a module that computes its own loss.
         takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
+        takes_lists |= loss is None and is_lightning_module(net) and _holds_tensors(kind)
         if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
             spec = replace(spec, task=SEGMENTATION)
         elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
@@ -244,21 +244,9 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
         require_built_in_task(spec.task_name)
     if not spec.label_position:
         return LabelChoice(spec, loss)
-    if is_foreign:
-        loss = convert_pixel_loss(loss)
-    loss = loss or SoftmaxCrossEntropy()
-    if loss.target != "classes":
-        raise ConfigError(
-            f"Masks and tags hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one "
-            "output per class, also for two classes. Or pass nested lists of numbers, without data.task."
-        )
-    if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
-        if ignored not in (None, LABEL_PADDING):
-            raise ConfigError(
-                f"Masks have one ignored value; got ignore_index={ignored} and data.unlabelled = {spec.unlabelled}. "
-                "Remove one of them."
-            )
-        loss = replace(loss, ignore_index=spec.unlabelled)
+    if spec.has_masks and _may_be_module(net):  # whose import converts the loss
+        return LabelChoice(spec, loss)
+    loss = resolve_position_loss(spec, loss)
     reads_words = is_text(unnest(_find_type(data, spec.features[0]))[1])
     network, _ = TASKS[str(spec.task_name)].suggest_network(reads_words) or (None, "")
     return LabelChoice(spec, loss, network)
@@ -281,7 +269,18 @@ def _may_take_labels(net: Any) -> bool:
     """Return whether the network is or may build a PyTorch module whose `forward` has several arguments."""
     if is_torch_module(net):
         return len(inspect.signature(net.forward).parameters) > 1
-    return not isinstance(net, Layer) and name_network(net) is None
+    return net is None or _may_be_module(net)
+
+
+def _may_be_module(net: Any) -> bool:
+    """Return whether the network is or may build a PyTorch module."""
+    return net is not None and not isinstance(net, Layer) and name_network(net) is None
+
+
+def _holds_tensors(label: pa.DataType) -> bool:
+    """Return whether nested lists are no masks (H, W) of integers."""
+    depth, element = unnest(label)
+    return depth != 2 or pa.types.is_floating(element)
 
 
 def _find_type(data: Any, name: str) -> pa.DataType:

@@ -99,6 +99,10 @@ def _find_padding(module: Any, spec: DataSpec, column: str) -> int:
 def _import_with_loss(
     module: Any, spec: DataSpec, inputs: dict[Column, Argument], labels: Sequence[Column], loss: Any
 ) -> tuple[ImportedModule, Any]:
+    if labels and hasattr(module, "lightning_module"):  # an adapter, which returns the loss of `training_step`
+        imported = _bind_and_import(module, spec, inputs, ("labels",), _describe_labels(labels, inputs))
+        assert imported.own_loss is not None
+        return imported, wrap_own_loss(imported.own_loss, allows_classes=False)
     names = _find_label_arguments(module, spec, labels)
     if names and is_fallback_loss(loss) and may_follow_module(spec) and labels[0].element != "string":
         try:

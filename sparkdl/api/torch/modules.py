@@ -16,30 +16,34 @@ import numpy as np
 
 from sparkdl._typing import Label, Shape
 from sparkdl.api.autoconfig.arrays import expect_image_files
+from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import _open_source
 from sparkdl.api.torch._labels import follow_label_names
+from sparkdl.api.torch._tasks import declares_classes, describe_step_loss, keep_function_task
 from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
-from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss
+from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss, resolve_position_loss, takes_whole_masks
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.settings import FitSettings, resolve_loss
 from sparkdl.config import ModelConfig
 from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_import, find_model_builder
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
-from sparkdl.data.io.arrow import get_logical_type
+from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax
+from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step
-from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.torch_types import is_lightning_module, is_torch_module, list_overrides
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
-from sparkdl.tasks.registry import choose_task, predicts_probabilities, takes_classes
+from sparkdl.tasks.registry import choose_task, is_fallback_loss, predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
 
 log = logging.getLogger(__name__)
+
+LIBRARIES = ("torch.", "sparkdl.")  # whose losses imply their task
 
 
 class Adapted(NamedTuple):
@@ -52,9 +56,12 @@ class Adapted(NamedTuple):
 
 
 def import_network_and_loss(
-    data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None
+    data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None, *, is_released: bool = False
 ) -> Adapted:
     """Replace a PyTorch module with its graph, and a PyTorch loss or a function with a `Loss`.
+
+    `is_released` says that the fit resumes a run of 0.8.0 or earlier, in which a `LightningModule` is a plain module
+    and a function for labels of 0 and 1 predicts its outputs.
 
     Raises:
         ConfigError: If the network, the loss and the columns do not suit each other.
@@ -67,12 +74,55 @@ def import_network_and_loss(
         settings = replace(settings, loss=BinaryCrossEntropy())
     if module is None:
         _reject_module_options(spec, graph)
+    if module is None and spec.has_masks:
+        settings = replace(settings, loss=resolve_position_loss(spec, settings.loss))
+    if is_lightning_module(module) and not is_released:
+        return _adapt_to_lightning(data, spec, settings, classes, module)
     if module is not None or graph is not None:
-        return _adapt_to_graph(data, spec, settings, classes, module, graph)
+        return _adapt_to_graph(data, spec, settings, classes, module, graph, keeps_task=not is_released)
     if is_foreign_loss(settings.loss):
         labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})
         settings = replace(settings, loss=convert_loss(settings.loss, spec, labels, classes))
     return Adapted(spec, settings, classes)
+
+
+def _adapt_to_lightning(
+    data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None, module: Any
+) -> Adapted:
+    """Import `training_step` as the loss. If the user has passed a loss, or the import fails, import `forward`."""
+    from sparkdl.nn.torch.lightning.training import TrainingStep
+
+    methods = list_overrides(module)
+    unused = ["predict_step"] if "predict_step" in methods else []
+    failure: Exception | None = None
+    is_default = settings.loss is choose_task(spec, None).default_loss or is_fallback_loss(settings.loss)
+    takes_step = "training_step" in methods and (settings.loss is None or is_default)
+    if takes_step and not getattr(module, "automatic_optimization", True):
+        failure = ConfigError("It uses manual optimization.")
+    elif takes_step:
+        step = TrainingStep(module, spec)
+        try:
+            adapted = _adapt_to_graph(data, spec, settings, classes, step.module, None, step=step)
+        except ValueError as error:
+            failure = step.error or error
+        else:
+            adapted.module.unused = step.unused
+            return adapted
+    name = type(module).__name__
+    if failure is None and "forward" not in methods:
+        raise ConfigError(
+            f"{name} has no forward method, whose outputs the loss would get. Define it, or pass no loss."
+        )
+    try:
+        adapted = _adapt_to_graph(data, spec, settings, classes, module, None)
+    except ValueError as error:
+        if failure is None or isinstance(error, DataError) or str(error) == str(failure):
+            raise
+        raise ConfigError(f"The training_step of {name} cannot be imported. {failure}") from failure
+    if failure is not None:
+        unused.append(f"training_step, so forward gets the default loss. {failure}")
+    adapted.module.unused = unused
+    return adapted
 
 
 def _find_imported_graph(net: Any, spec: DataSpec) -> tuple[DataSpec, OperatorGraph | None]:
@@ -134,22 +184,42 @@ def _adapt_to_graph(
     classes: Sequence[Label] | None,
     module: Any,
     graph: OperatorGraph | None,
+    *,
+    step: Any = None,
+    keeps_task: bool = True,
 ) -> Adapted:
-    """Match the columns and the loss to `graph`. Without a graph, import `module` for these columns first."""
+    """Match the columns and the loss to `graph`. Without a graph, import `module` for these columns first.
+
+    `step` is the `TrainingStep` that `module` runs, if any. Without `keeps_task`, an imported loss is left as it is.
+    """
     if graph is None and data is not None:
         spec = _recognize_images(data, spec)
     features, labels = _describe_features_and_labels(data, spec)
+    is_function = callable(settings.loss) and not getattr(settings.loss, "__module__", "").startswith(LIBRARIES)
+    has_string_lists = any(label.element == "string" and is_list(label.arrow_type) for label in labels)
+    if (step is not None and spec.label and not spec.has_masks) or (is_function and has_string_lists):
+        spec = resolve_multilabel_target(data, spec, None)[0]  # the tags give the labels their shape
+        features, labels = _describe_features_and_labels(data, spec) if spec.tags else (features, labels)
     imported = None
     given = settings.loss
     if graph is None:
         from sparkdl.api.torch._arguments import import_module
 
-        imported, given = import_module(module, spec, features, labels, given)
+        # Masks have a default loss, which a module's `labels` argument does not replace.
+        stated = SoftmaxCrossEntropy() if spec.has_masks and given is None else given
+        imported, given = import_module(module, spec, features, labels, stated)
         graph = imported.graph
+    if spec.has_masks and step is None and not takes_whole_masks(given, _count_channels(graph)):
+        given = resolve_position_loss(spec, given)
     loss = given
     if is_foreign_loss(given):
         are_padded = graph.has_varying_outputs and len(labels) == 1 and has_positions(labels[0], features)
         loss = convert_loss(given, spec, labels, classes, graph, imported and imported.outputs, are_padded)
+    is_declared = declares_classes(spec, labels, classes, settings.metrics)
+    if step is not None:
+        loss = describe_step_loss(loss, spec, labels, imported, step, settings, is_declared)
+    elif imported is not None and is_foreign_loss(given) and keeps_task:
+        loss = keep_function_task(given, loss, spec, labels, imported, is_declared)
     loss = resolve_loss(spec, loss)
     _check_loss(loss, spec, graph)
     if not is_foreign_loss(given):
@@ -164,11 +234,16 @@ def _adapt_to_graph(
         graph, settings = _complete_import(imported, data, spec, settings, features)
     if loss is None:
         _check_default_loss(graph)
-    if classes is None:
+    if spec.has_masks and isinstance(loss, GraphLoss):
+        channels = math.prod(graph.outputs[0].shape[:-2])
+        if classes is None and channels > 1:  # one channel takes any two values, such as 0 and 255
+            classes = list(range(channels))
+    elif classes is None:
         classes = get_label_kind(spec).imply_classes(partial(_count_channels, graph))
-    if classes is None and len(labels) == 1 and takes_classes(loss):
-        classes = _list_class_indices(labels[0], loss, graph)
-    is_binary = predicts_probabilities(loss) and _count_outputs(graph) == 1
+        if classes is None and len(labels) == 1 and takes_classes(loss):
+            classes = _list_class_indices(labels[0], loss, graph)
+    predictions = loss and loss.infer_prediction_shape(graph.out_shape(graph.in_shape))
+    is_binary = predicts_probabilities(loss) and math.prod(predictions or ()) == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
     spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
     spec = _declare_inputs(spec, features, graph, settings.training.dtype)
@@ -194,7 +269,11 @@ def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Colum
     _check_preprocessing(spec)
     columns = describe_columns(data, spec, [*spec.features, *spec.label_columns], _list_declared_shapes(spec))
     features = [_check_feature(column, spec) for column in columns[: len(spec.features)]]
-    return features, features if choose_task(spec, None).copies_features else columns[len(spec.features) :]
+    labels = columns[len(spec.features) :]
+    if spec.has_masks and len(labels[0].shape) != 2:  # files, which are decoded to the size of the images
+        size = features[0].shape[:2] if spec.image != "none" else features[0].shape[-2:]
+        labels = [labels[0]._replace(element="int64", shape=size)]
+    return features, features if choose_task(spec, None).copies_features else labels
 
 
 def _warn_of_padded_labels(loss: Loss | None, features: Sequence[Column], labels: Sequence[Column]) -> None:

@@ -9,7 +9,7 @@ import warnings
 import zlib
 from array import array
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -54,6 +54,24 @@ class PendingSchedule(Schedule):
 
     def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         raise AssertionError("A scheduler is recorded before training.")
+
+
+@dataclass(frozen=True)
+class DeferredSchedule(Schedule):
+    """A scheduler that is created for the length and the metrics of the fit. It stays on the driver.
+
+    Args:
+        assumed: The scheduler for a fixed length, for the comparison with a checkpoint.
+        frequency: The number of intervals between its steps.
+        create: Returns the schedule for a fit.
+    """
+
+    assumed: Schedule
+    frequency: int
+    create: Callable[[FitSpec], Schedule] = field(repr=False, compare=False, metadata={"is_derived": True})
+
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+        raise AssertionError("A scheduler is created before training.")
 
 
 def is_torch_scheduler(value: object) -> bool:
@@ -116,20 +134,29 @@ def _convert_plateau(scheduler: Any, monitor: str | None, base_lr: float) -> Gro
     )
 
 
-def record_schedule(fit_spec: FitSpec) -> FitSpec:
-    """Replace a pending schedule with its values for this fit. Raise ConfigError if it does not last that long."""
+def record_schedule(fit_spec: FitSpec, frequency: int = 1) -> FitSpec:
+    """Replace a pending schedule with its values for this fit. Raise ConfigError if it does not last that long.
+
+    The scheduler steps after every `frequency` intervals. As in Lightning, the count of updates restarts each epoch.
+    """
     pending = fit_spec.schedule
+    if isinstance(pending, DeferredSchedule):
+        return replace(fit_spec, schedule=pending.create(fit_spec))
     if not isinstance(pending, PendingSchedule):
         return fit_spec
     epochs = fit_spec.training.epochs
     interval = pending.interval
-    count = epochs if interval == "epoch" else fit_spec.total_steps
+    period = epochs if interval == "epoch" else fit_spec.steps_per_epoch
+    periods, positions = np.divmod(np.arange(epochs if interval == "epoch" else fit_spec.total_steps), period or 1)
+    rows = periods * (period // frequency) + positions // frequency
+    count = int(rows.max(initial=-1)) + 1
     table, error = _record(pending.scheduler, count)
     if error is not None:
         raise ConfigError(
             f"{pending.name} must last for {count:,} {interval}s ({epochs} epochs of {fit_spec.steps_per_epoch:,} "
             f"updates), but it fails after {len(table['lr']):,} with {error!r}. Create it for that length."
         ) from error
+    table = {name: values[rows] for name, values in table.items()}
     rates = table["lr"] / pending.base_lr
     if not (np.isfinite(rates) & (rates >= 0)).all():
         raise ConfigError(

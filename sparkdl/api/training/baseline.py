@@ -81,13 +81,15 @@ def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
     shape = loss.infer_prediction_shape(model.out_shape)
     if isinstance(loss, PerStep):
         prediction = np.tile(prediction, shape[0])
-    if prediction.size != math.prod(shape):
+    inner = loss.loss if isinstance(loss, PerPixel) else loss
+    has_other_outputs = isinstance(inner, GraphLoss) and len(inner._graph.inputs) > 2
+    if prediction.size != math.prod(shape) or has_other_outputs:
         return None
     target = prediction.reshape(shape)
 
     def expand(z: Array) -> Array:
         if isinstance(loss, PerPixel) and loss.channels_first:
-            z = np.moveaxis(z, 2, 0)
+            z = np.moveaxis(z, 2, 0)[-math.prod(model.out_shape[:-2]) :]  # one channel is that of the second class
         return np.broadcast_to(z, (1, *model.out_shape)).copy()  # the members of an ensemble get the same outputs
 
     def convert(z: Array) -> Array:

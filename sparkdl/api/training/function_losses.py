@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -14,7 +15,8 @@ from sparkdl.api.training.columns import Column
 from sparkdl.api.training.settings import resolve_component
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
-from sparkdl.nn import FunctionLoss, Joint, Loss, OperatorGraph
+from sparkdl.inputs import LABEL_PADDING
+from sparkdl.nn import FunctionLoss, GraphLoss, Joint, Loss, OperatorGraph, SoftmaxCrossEntropy
 from sparkdl.nn.losses.probing import ROWS, draw_outputs, takes_class_indices
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.tasks.registry import choose_task, rules_out_classes
@@ -64,7 +66,46 @@ def convert_loss(
         shape = graph.out_shape(graph.in_shape)[:1]
     axes = [y.varying_axis for y in graph.outputs]
     shapes = [y.shape for y in graph.outputs]
+    if spec.has_masks:
+        from sparkdl.nn.torch.losses import Targets, import_loss
+
+        return import_loss(loss, outputs, Targets(shape, are_masks=True))
     return _convert_for_outputs(loss, shapes, outputs, shape, are_classes, are_binary, are_padded, axes)
+
+
+def resolve_position_loss(spec: DataSpec, loss: Any) -> Loss:
+    """Return the loss of one pixel or step. Raise ConfigError if it takes no classes, or ignores another value."""
+    if isinstance(loss, GraphLoss) and len(loss.target_shape) > 1:  # it has been imported for these masks
+        return loss
+    if is_foreign_loss(loss):
+        loss = convert_pixel_loss(loss)
+    loss = loss or SoftmaxCrossEntropy()
+    if loss.target != "classes":
+        raise ConfigError(
+            f"Masks and tags hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one "
+            "output per class, also for two classes. Or pass nested lists of numbers, without data.task."
+        )
+    if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
+        if ignored not in (None, LABEL_PADDING):
+            raise ConfigError(
+                f"Masks have one ignored value; got ignore_index={ignored} and data.unlabelled = {spec.unlabelled}. "
+                "Remove one of them."
+            )
+        loss = replace(loss, ignore_index=spec.unlabelled)
+    return cast(Loss, loss)
+
+
+def takes_whole_masks(loss: Any, classes: int) -> bool:
+    """Return whether a loss is neither a standard one for classes nor a NumPy function of the pixels (M, classes)."""
+    if not callable(loss) or isinstance(loss, Loss | type):
+        return False
+    try:
+        converted = convert_pixel_loss(loss)
+    except ConfigError:
+        return True
+    if isinstance(converted, FunctionLoss):
+        return not _can_call(partial(converted, draw_outputs((max(2, classes),)), np.arange(ROWS) % 2, None))
+    return converted.target != "classes"
 
 
 def convert_pixel_loss(loss: Any) -> Loss:
@@ -74,7 +115,7 @@ def convert_pixel_loss(loss: Any) -> Loss:
     except ConfigError:
         raise ConfigError(
             f"Segmentation takes CrossEntropyLoss, a loss from sparkdl.nn or a NumPy function; got {loss!r}. For "
-            "another PyTorch loss, pass the masks as nested lists and omit data.task."
+            "another PyTorch loss, the network must be a PyTorch module."
         ) from None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -14,6 +15,7 @@ from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_la
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
+from sparkdl.api.torch.lightning import CONFIGURED, follow_lightning
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.training._loss_groups import GROUPS, fill_groups
 from sparkdl.api.training.base_models import identify_base_model
@@ -34,10 +36,11 @@ from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
+from sparkdl.nn.torch_types import is_lightning_module
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.registry import choose_task, describe_histories, match_task_and_network
+from sparkdl.tasks.registry import choose_task, describe_histories, lacks_label, match_task_and_network
 from sparkdl.train import Metric
 from sparkdl.train.step.distillation import Teacher
 
@@ -111,12 +114,15 @@ def resolve_arguments(
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
     path = os.fspath(weights) if isinstance(weights, str | os.PathLike) else None
-    given |= {"data.classes": classes, "model.weights": path, "model.freeze": patterns or None}
+    given |= {"data.classes": classes, "model.weights": path, "model.freeze": [*patterns] or None}
     decisions = [Decision(source, given)]
     settings = _identify_network(settings, weights)
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
-    data_spec, task = match_task_and_network(resolve_spec(spec), name_network(settings.net), is_default)
+    data_spec = resolve_spec(spec)
+    if is_lightning_module(settings.net) and lacks_label(data_spec):  # its step needs none
+        data_spec = replace(data_spec, task="autoencoder")
+    data_spec, task = match_task_and_network(data_spec, name_network(settings.net), is_default)
     if preset is not None:
         data_spec = preset.choose_task(data_spec)
     if task is not None:
@@ -136,9 +142,15 @@ def resolve_arguments(
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
     # A run that a release began keeps its sorted tags and its inferred loss, whatever a module offers.
-    is_released = name_network(settings.net) is None and get_revision(read_resumed_settings(plan)) < 3
-    adapted = importer(data, ignore_module(data_spec) if is_released else data_spec, settings, classes)
+    revision = get_revision(read_resumed_settings(plan) if name_network(settings.net) is None else None)
+    if revision < 5 and importer is import_network_and_loss:
+        importer = partial(importer, is_released=True)
+    adapted = importer(data, ignore_module(data_spec) if revision < 3 else data_spec, settings, classes)
     data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_version_of(data_spec))
+    settings, frozen = follow_lightning(module, settings)
+    patterns += frozen
+    if module is not None and module.unused is not None:
+        decisions.append(Decision(CONFIGURED, {"optimizer": settings.optimizer, "schedule": settings.schedule}))
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:

@@ -316,7 +316,7 @@ class InputRegression(Task):
     copies_features = True
 
     def accepts_loss(self, loss: nn.Loss) -> bool:
-        return loss.target == "values" and loss.comparable
+        return loss.target == "values" and (loss.comparable or _is_computed_by_network(loss))
 
     def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
         for name in spec.features:
@@ -334,7 +334,7 @@ class InputRegression(Task):
         scaling = data.preprocess
         if not isinstance(scaling, Preprocess):
             return super().adapt_loss(loss, net, data)
-        if scaling.mean is None and scaling.scale == 1.0:
+        if (scaling.mean is None and scaling.scale == 1.0) or _is_computed_by_network(loss):
             return loss, replace(data, target_scale=None)
         mean, std = (
             tuple((np.broadcast_to(default if values is None else values, data.shape) / scaling.scale).ravel().tolist())
@@ -347,6 +347,11 @@ class InputRegression(Task):
 
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
         return ValueDecoder(shape)
+
+
+def _is_computed_by_network(loss: nn.Loss) -> bool:
+    """Return whether the loss reads other outputs than the predictions, which may then be an embedding."""
+    return isinstance(loss, nn.GraphLoss) and loss.predicted is not None
 
 
 INPUT_REGRESSION = InputRegression()

@@ -58,6 +58,8 @@ class Segmentation(PositionClasses):
                 marks[0],
             )
         inner, data = super().adapt_loss(loss, net, data)
+        if (whole := PerPixel(inner, channels_first=True)).takes_masks:
+            return whole, data
         shape = tuple(net.out_shape(data.shape))
         is_first = shape[1:] == data.target_shape and (net.is_imported or shape[:2] != data.target_shape)
         return PerPixel(inner, channels_first=is_first), data

@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from dataclasses import KW_ONLY, dataclass, field
+from typing import Any, cast
 
 import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import Loss, SoftmaxCrossEntropy, check_target_count, resolve_sample_weights
+from sparkdl.nn.losses.graph import GraphLoss
+from sparkdl.nn.operators.packing import split_outputs
 
 
 @dataclass(frozen=True)
@@ -49,16 +52,44 @@ class PerPixel(PerPosition):
     Shapes: logits and predictions (N, H, W, K); targets (N, H, W), integers in [0, K), or negative to be ignored.
 
     Args:
-        loss: The loss of one pixel's logits (K,).
+        loss: The loss of one pixel's logits (K,). A `GraphLoss` whose targets are masks, such as an imported Dice
+            loss, gets whole images instead. With it, one channel stands for two classes.
         channels_first: Whether the logits are (N, K, H, W), as in PyTorch. Predictions keep their shape.
     """
 
     _: KW_ONLY
     channels_first: bool = False
 
+    @property
+    def takes_masks(self) -> bool:
+        """Whether `loss` compares whole images with whole masks.
+
+        :meta private:
+        """
+        return isinstance(self.loss, GraphLoss) and len(self.loss.target_shape) > 1
+
+    @property
+    def _outputs(self) -> Any:
+        """The outputs of the network, if the loss takes masks. The first has the scores."""
+        return cast(GraphLoss, self.loss)._graph.inputs[:-1]
+
+    def fill_unlabeled(self, y: Array) -> Array:
+        """Give the unlabeled pixels of masks the value that the loss ignores, or else the first class.
+
+        :meta private:
+        """
+        return np.where(y < 0, cast(GraphLoss, self.loss).ignore_index or 0, y)
+
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         check_target_count("PerPixel", z, y)
+        if self.takes_masks:
+            loss, weight, dz = self.loss(z, self.fill_unlabeled(y), w)
+            channels = math.prod(self._outputs[0].shape[:-2])
+            is_labeled = np.tile(y >= 0, (1, channels, 1)).reshape(len(y), channels * math.prod(y.shape[1:]))
+            flat = dz.reshape(len(z), math.prod(z.shape[1:])).copy()
+            flat[:, : is_labeled.shape[1]] *= is_labeled
+            return loss, weight, flat.reshape(z.shape)
         loss, weight, labeled = self.loss(*self.select_pixels(z, y, w))
         return loss, weight, self.restore_pixels(labeled, y)
 
@@ -81,6 +112,9 @@ class PerPixel(PerPosition):
         return np.moveaxis(dz, 3, 1) if self.channels_first else dz
 
     def infer_prediction_shape(self, out_shape: Shape) -> Shape:
+        if self.takes_masks:
+            shape = self._outputs[0].shape
+            return (*shape[-2:], max(2, math.prod(shape[:-2])))
         return (*out_shape[1:], out_shape[0]) if self.channels_first else out_shape
 
     def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
@@ -99,9 +133,15 @@ class PerPixel(PerPosition):
             raise InvalidValueError(
                 f"PerPixel needs one output per pixel and class, {needed}; the net gives {tuple(out_shape)}. {remedy}"
             )
-        self.loss.check_shapes(shape[2:], classes)
+        if not self.takes_masks:
+            self.loss.check_shapes(shape[2:], classes)
 
     def _put_classes_last(self, z: Array) -> Array:
+        if self.takes_masks:
+            shape = self._outputs[0].shape
+            z = split_outputs(self._outputs, z)[0].reshape(len(z), math.prod(shape[:-2]), *shape[-2:])
+            if z.shape[1] == 1:  # the link turns the two into 1 - p and p
+                z = np.concatenate([1 - z if cast(GraphLoss, self.loss).link == "identity" else -z, z], axis=1)
         return np.moveaxis(z, 1, 3) if self.channels_first else z
 
 

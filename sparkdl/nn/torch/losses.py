@@ -59,6 +59,7 @@ class Targets(NamedTuple):
         are_binary: Whether the user has declared them to be 0 or 1, with one logit each.
         are_padded: Whether they are lists with one value per position of the outputs.
         varying_axes: For each output, the axis of a row whose length varies, or None. It may be left empty.
+        are_masks: Whether they are masks (H, W), which a function may also take as (1, H, W).
     """
 
     shape: Shape | None = None
@@ -66,6 +67,7 @@ class Targets(NamedTuple):
     are_binary: bool = False
     are_padded: bool = False
     varying_axes: Sequence[int | None] = ()
+    are_masks: bool = False
 
 
 class NotTorchLossError(ConfigError):
@@ -121,7 +123,7 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
         ConfigError: If the loss does not suit the outputs and the targets, or is not a mean over the rows.
     """
     tensors = list_tensors(outputs)
-    if (standard := to_standard_loss(loss)) is None:
+    if (standard := to_standard_loss(loss)) is None or targets.are_masks:
         return _import_function(loss, outputs, targets)
     if len(tensors) > 1:
         raise ConfigError(
@@ -307,7 +309,8 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
         has_classes = has_scores and bool(targets.are_classes)
         if has_scores and targets.are_classes is None:
             has_classes = takes_class_indices(lambda y: call(zs, torch.tensor(y)).detach())
-        y = _choose_example_targets(call, zs, () if has_classes else given, shapes[0], has_classes)
+        candidates = _list_target_shapes(() if has_classes else given, shapes[0], has_classes, targets.are_masks)
+        y = _choose_example_targets(call, zs, candidates, shapes[0], has_classes)
         value = call(zs, y)
         if value.requires_grad:
             raise ConfigError(
@@ -315,7 +318,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
                 "that term in forward and return it as another output, or use the optimizer's weight_decay."
             )
         if not value.ndim and not is_large:
-            _reject_sum(lambda n: float(call([torch.cat([z] * n) for z in zs], torch.cat([y] * n))))
+            reject_sum(lambda n: float(call([torch.cat([z] * n) for z in zs], torch.cat([y] * n))))
 
     def compute(zs: Sequence[Any], y: Any) -> tuple[Any, Any]:
         losses = call(zs, y)
@@ -335,13 +338,18 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
     )
 
 
+def _list_target_shapes(shape: Shape, out_shape: Shape, has_classes: bool, are_masks: bool) -> list[Shape]:
+    """List the shapes in which a function may take one row's targets. That of the outputs comes first."""
+    if not are_masks and (has_classes or math.prod(shape) != 1):
+        return [shape]
+    plain = shape if are_masks else ()
+    return sorted([plain, (1, *plain)], key=lambda candidate: candidate != out_shape)
+
+
 def _choose_example_targets(
-    call: Callable[..., Any], zs: Sequence[Any], shape: Shape, out_shape: Shape, has_classes: bool
+    call: Callable[..., Any], zs: Sequence[Any], shapes: Sequence[Shape], out_shape: Shape, has_classes: bool
 ) -> Any:
     """Find a shape and a type of targets that a function accepts without broadcasting rows against each other."""
-    shapes = [shape]
-    if math.prod(shape) == 1 and not has_classes:
-        shapes = [(1,), ()] if out_shape == (1,) else [(), (1,)]
     errors: list[Exception] = []
     for dtype in (torch.int64,) if has_classes else (torch.float32, torch.int64):
         for allows_pairs in (False, True) if len(shapes) > 1 else (True,):
@@ -376,9 +384,15 @@ class _RejectRowPairs(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     """Raises ValueError where a column (N, 1) is broadcast against a vector (N,)."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if {(ROWS,), (ROWS, 1)} <= {tuple(x.shape) for x in args if isinstance(x, torch.Tensor)}:
+        if has_row_pairs(args, ROWS):
             raise ValueError("it combines the shapes (N,) and (N, 1)")
         return func(*args, **(kwargs or {}))
+
+
+def has_row_pairs(arguments: Sequence[Any], rows: int) -> bool:
+    """Return whether an operation has tensors (N, ...) and (N, 1, ...), which broadcast each row against all others."""
+    shapes = {tuple(x.shape) for x in arguments if isinstance(x, torch.Tensor)}
+    return any(shape[:1] == (rows,) and (rows, 1, *shape[1:]) in shapes for shape in shapes)
 
 
 def check_reduction(loss: GraphLoss, z: Array, y: Array) -> None:
@@ -388,10 +402,10 @@ def check_reduction(loss: GraphLoss, z: Array, y: Array) -> None:
         total, weight, _ = loss(np.concatenate([z] * copies), np.concatenate([y] * copies), None)
         return total / (weight or 1)
 
-    _reject_sum(compute_value)
+    reject_sum(compute_value)
 
 
-def _reject_sum(compute_value: Callable[[int], float]) -> None:
+def reject_sum(compute_value: Callable[[int], float]) -> None:
     """Raise ConfigError if a loss is proportional to the number of copies of a batch. A contrastive one only grows."""
     once = compute_value(1)
     twice = compute_value(2)

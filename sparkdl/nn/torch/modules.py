@@ -17,7 +17,8 @@ from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.losses.graph import GraphLoss
-from sparkdl.nn.operators.program import Argument
+from sparkdl.nn.losses.pixels import PerPixel
+from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.assembly import Imported, describe_source, import_module, train_only_outputs
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
 from sparkdl.nn.torch.capture import BATCH_SIZE, UnsupportedModuleError, make_examples
@@ -35,6 +36,8 @@ EFFORTS = ((2e6, 3, 8), (2e8, 2, 2), (np.inf, 1, 2))
 SMALL_BATCH_SIZES = (8, 4, 5)  # of the steps of the first effort
 MIN_NORMALIZED_ROWS = 4  # BatchNorm has no gradient on two rows
 MAX_ROWS = 24
+VIEWS = ("clamp", "clone", "detach", "flatten", "permute", "reshape", "select", "squeeze", "to", "unsqueeze", "view")
+ACTIVATIONS = {"sigmoid": "sigmoid", "softmax": "softmax", "_softmax": "softmax"}
 
 
 class ImportedModule:
@@ -44,6 +47,9 @@ class ImportedModule:
         graph: The network.
         outputs: The structure of the module's return value, with tensors that hold no data.
         own_loss: The graph of the loss that the module computes from the labels, if it does.
+        original: The user's module. For a `LightningModule`, the graph is that of an adapter.
+        unused: What the import leaves out of a `LightningModule`, or None if it is treated as a plain module.
+        is_announced: Whether a warning has named those parts.
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
         read_raw_rows: Returns the first rows (N, width) of the user's data if the fit rounds them, or else None.
@@ -56,7 +62,10 @@ class ImportedModule:
         self.outputs = outputs
         self.own_loss = imported.loss
         trained = {key for v in imported.graph.variables if v.role == "parameter" for key in v.keys}
-        self.copy = copy_module(imported.source.module, omitted=trained)
+        self.original = getattr(imported.source.module, "lightning_module", imported.source.module)
+        self.unused: list[str] | None = None
+        self.is_announced = False
+        self.copy = copy_module(self.original, omitted=trained)
         names = read_label_names(self.copy)
         self.label_names = names if imported.graph.outputs[0].shape[-1:] == (len(names),) else ()
         self.takes_channels_first = False
@@ -76,6 +85,15 @@ class ImportedModule:
     def is_double(self) -> bool:
         """Whether the module's parameters have the type float64."""
         return bool(self._imported.source.like.dtype == torch.float64)
+
+    @property
+    def final_activation(self) -> str | None:
+        """The operator that makes probabilities of the first output, "sigmoid" or "softmax", or None."""
+        steps = {step.name: step for step in self._imported.programs[False].steps}
+        step = steps.get(self.graph.outputs[0].name)
+        while step is not None and step.operator in VIEWS:
+            step = steps.get(next(iter_references(step.args)))
+        return None if step is None else ACTIVATIONS.get(step.operator)
 
     def attach_loss(self, given: Any, loss: Loss | None) -> None:
         """Note the user's loss and its conversion, and stop training what that loss does not reach."""
@@ -100,6 +118,9 @@ class ImportedModule:
             return
         x, y = read_rows(MAX_ROWS)
         x = np.moveaxis(x, -1, 1) if self.takes_channels_first else x
+        if isinstance(loss, PerPixel) and loss.takes_masks:
+            y = loss.fill_unlabeled(y)
+            loss = loss.loss
         cost = self.graph.estimate_cost(self.graph.in_shape)
         steps, rows = next(effort[1:] for effort in EFFORTS if cost.work + cost.parameters <= effort[0])
         is_small = steps == EFFORTS[0][1]

@@ -114,7 +114,9 @@ class _Cutter:
         is_own = reference in self._labelled or reference in self._derived
         is_view = step is not None and step.operator in {*REARRANGING, "to"} - {"cat", "stack", "index", "getitem"}
         is_inner = reference not in self._program.locations  # such as the log_softmax within cross_entropy
-        if (is_own or is_view or is_inner or not self._pass_on(reference)) and step is not None:
+        if step is None:  # a feature or a parameter
+            self._pass_on(reference)
+        elif is_own or is_view or is_inner or not self._pass_on(reference):
             return self._emit(step.operator, *self._copy(tuple(step.args)))
         return self._names[reference]
 

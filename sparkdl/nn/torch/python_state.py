@@ -32,14 +32,14 @@ class PythonState:
     def __init__(self, module: Any, others: Sequence[Any] = ()) -> None:
         self._roots = [*module.named_modules(), *((type(other).__name__, other) for other in others)]
         self._values = self._read_values()
-        self._generators = _read_generators()
+        self._generators = read_generators()
         self._drawn: list[str] = []
         self._changed: dict[str, Any] = {}
         self.stores_sizes = False
 
     def record_changes(self) -> None:
         """Note what has changed since the snapshot. Call this before `torch.export` resets the attributes."""
-        self._drawn = [name for name, state in _read_generators().items() if state != self._generators[name]]
+        self._drawn = [name for name, state in read_generators().items() if state != self._generators[name]]
         values = self._read_values()
         for name, old in self._values.items():
             new = values.get(name)
@@ -117,5 +117,6 @@ def _is_inactive_dropout(part: Any) -> bool:
     return isinstance(part, torch.nn.modules.dropout._DropoutNd) and part.p > 0 and not part.training
 
 
-def _read_generators() -> dict[str, Any]:
+def read_generators() -> dict[str, Any]:
+    """Return the states of the global random generators that an export does not see, by name."""
     return {"Python's random": random.getstate(), "np.random": repr(np.random.get_state())}  # noqa: NPY002

@@ -130,7 +130,8 @@ class Recipe(ABC):
         """
         loss = given.loss or choose_task(spec, None).default_loss
         task = choose_task(spec, loss)
-        unlabelled = getattr(loss, "ignore_index", get_label_kind(spec).get_ignored_label(spec))
+        if (unlabelled := getattr(loss, "ignore_index", None)) is None:
+            unlabelled = get_label_kind(spec).get_ignored_label(spec)
         spec = replace(spec, target=loss.target, dtype=given.training.dtype, unlabelled=unlabelled)
         spec = spec.restrict_labels(unwrap_loss(loss)).with_augmentations(given.training.augment)
         if spec.label is not None and not (task.needs_label or task.evaluates_label):

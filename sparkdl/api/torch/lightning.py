@@ -1,0 +1,162 @@
+"""The optimizer and the scheduler of a `LightningModule`, and the warning of what a fit does not use."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl.api.torch.optimizers import convert_torch_optimization
+from sparkdl.api.torch.schedulers import DeferredSchedule, convert_scheduler, is_torch_scheduler, record_schedule
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.config import apply_overrides
+from sparkdl.defaults.sources import Source
+from sparkdl.errors import ConfigError
+from sparkdl.nn.torch_types import is_lightning_module, list_overrides
+from sparkdl.optim import ConstantRate, Schedule
+from sparkdl.optim.groups import GroupedOptimizer, GroupPlateau, RecordedSchedule
+from sparkdl.train import FitSpec
+
+log = logging.getLogger(__name__)
+
+CONFIGURED = Source("configure_optimizers of the module", __name__)
+HOOKS = re.compile(
+    r"on_\w+|(validation|test|optimizer|lr_scheduler)_step|\w+_(step_end|epoch_end|dataloader)|optimizer_zero_grad"
+    r"|configure_(callbacks|gradient_clipping|model)|setup|teardown|prepare_data|backward|transfer_batch_to_device"
+)
+METRIC_NAMES = {"acc": "accuracy", "iou": "mean_iou", "miou": "mean_iou", "jaccard": "mean_iou", "auroc": "auc"}
+
+
+def follow_lightning(imported: Any, settings: FitSettings) -> tuple[FitSettings, list[str]]:
+    """Fill in what `configure_optimizers` returns, and warn once of all that an `ImportedModule` does without.
+
+    Returns:
+        The settings, and patterns of the parameters that the module's optimizer leaves out.
+    """
+    if imported is None or imported.unused is None or not is_lightning_module(module := imported.original):
+        return settings, []
+    methods = list_overrides(module)
+    unused = [*filter(HOOKS.fullmatch, methods), *imported.unused]
+    frozen: list[str] = []
+    if "configure_optimizers" in methods and (isinstance(settings.optimizer, Mapping | None) or not settings.schedule):
+        try:
+            settings, frozen = _follow_optimizer(module, settings, unused)
+        except Exception as error:  # the user's code may raise anything
+            unused.append(f"configure_optimizers ({error})")
+    if unused and not imported.is_announced:
+        imported.is_announced = True
+        log.warning("%s trains without %s", type(module).__name__, "; ".join(unused))
+    return settings, frozen
+
+
+def _configure(module: Any, *length: int) -> tuple[Any, list[dict[str, Any]]]:
+    """Return the optimizer and the options of each scheduler, for a fit of some epochs and updates per epoch."""
+    from sparkdl.nn.torch.isolation import LOCK, Snapshot
+    from sparkdl.nn.torch.lightning.trainer import create_view
+
+    with LOCK:
+        snapshot = Snapshot(module)
+        try:
+            result = create_view(module, *length).configure_optimizers()
+        finally:
+            snapshot.restore()
+    entries = _to_list(result)
+    if len(entries) == 2 and isinstance(entries[0], list | tuple):
+        entries = [{"optimizer": optimizer, "lr_scheduler": entries[1]} for optimizer in entries[0]]
+    if len(entries) != 1:
+        raise ConfigError(f"a fit has one optimizer, but it returns {len(entries)}")
+    entry = entries[0] if isinstance(entries[0], Mapping) else {"optimizer": entries[0]}
+    defaults = {"interval": "epoch", "frequency": 1, "monitor": entry.get("monitor")}
+    schedulers = (x if isinstance(x, Mapping) else {"scheduler": x} for x in _to_list(entry.get("lr_scheduler")))
+    return entry["optimizer"], [defaults | dict(options) for options in schedulers]
+
+
+def _to_list(value: Any) -> list[Any]:
+    return [] if value is None else list(value) if isinstance(value, list | tuple) else [value]
+
+
+def _follow_optimizer(module: Any, settings: FitSettings, unused: list[str]) -> tuple[FitSettings, list[str]]:
+    """Use the module's optimizer and scheduler where the settings name none. Append what is left to `unused`."""
+    if not getattr(module, "automatic_optimization", True):
+        raise ConfigError("it serves manual optimization")
+    source, schedulers = _configure(module)
+    # `lr` then means the peak of a one-cycle schedule, and not its start.
+    rates = [float(group.get("max_lr", group.pop("initial_lr", group["lr"]))) for group in source.param_groups]
+    frozen = []
+    keys = settings.optimizer
+    if isinstance(keys, Mapping | None):
+        for group, rate in zip(source.param_groups, rates, strict=True):
+            group["lr"] = rate
+        converted = convert_torch_optimization(module, {"optimizer": source, "training": settings.training})
+        optimizer = _override(converted["optimizer"], dict(keys or {}))
+        settings = replace(settings, optimizer=optimizer, training=converted["training"])
+        frozen = converted["freeze"]
+    if settings.schedule or not schedulers:
+        return settings, frozen
+    try:
+        schedule = _defer_scheduler(module, max(rates), unused, owns_optimizer=isinstance(keys, Mapping | None))
+    except ConfigError as error:
+        unused.append(f"its scheduler ({error})")
+        return settings, frozen
+    return replace(settings, schedule=schedule), frozen
+
+
+def _override(optimizer: Any, keys: dict[str, Any]) -> Any:
+    """Apply the user's keys. With several groups, `lr` is the largest rate, and the other keys apply to each group."""
+    if isinstance(optimizer, GroupedOptimizer):
+        groups = tuple(replace(g, rule=apply_overrides("optimizer", g.rule, keys)) for g in optimizer.groups)
+        return GroupedOptimizer(keys.get("lr", optimizer.lr), groups)
+    return apply_overrides("optimizer", optimizer, keys)
+
+
+def _defer_scheduler(module: Any, base_lr: float, unused: list[str], *, owns_optimizer: bool) -> Schedule:
+    """Return a schedule that calls `configure_optimizers` again when the length of the fit is known."""
+
+    def convert(*length: int) -> tuple[Any, dict[str, Any]]:
+        options, *others = _configure(module, *length)[1]
+        if others or not is_torch_scheduler(options):
+            raise ConfigError("a fit takes one LRScheduler, such as a SequentialLR or a ChainedScheduler")
+        is_plateau = type(options["scheduler"]).__name__ == "ReduceLROnPlateau"
+        keys = ("scheduler", "monitor" if is_plateau else "interval")
+        return convert_scheduler({key: options[key] for key in keys}, base_lr), options
+
+    def record(fit_spec: FitSpec) -> Schedule:
+        try:
+            schedule, options = convert(fit_spec.training.epochs, fit_spec.steps_per_epoch)
+            if isinstance(schedule, GroupPlateau):
+                schedule = _find_monitored_metric(schedule, fit_spec)
+            else:
+                schedule = record_schedule(replace(fit_spec, schedule=schedule), options["frequency"]).schedule
+        except Exception as error:  # the user's code may raise anything
+            log.warning("%s trains without its scheduler: %s", type(module).__name__, error)
+            return ConstantRate()
+        return schedule if owns_optimizer else _keep_largest_rate(schedule, fit_spec.optimizer)
+
+    assumed, options = convert()
+    if isinstance(assumed, GroupPlateau) and (options["interval"], options["frequency"]) != ("epoch", 1):
+        unused.append("the interval and the frequency of ReduceLROnPlateau (it steps after each validation)")
+    return DeferredSchedule(assumed, options["frequency"], record)
+
+
+def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec) -> GroupPlateau:
+    """Replace a name that the module logs, such as "val/acc", with the fit's name for that metric."""
+    words = [METRIC_NAMES.get(word, word) for word in re.split(r"[\W_]+", schedule.monitor.lower())]
+    name = next((name for name in fit_spec.metrics.names if name in words or schedule.monitor.endswith(name)), None)
+    needs_validation = any(word.startswith("val") for word in words)
+    prefix = "val_" if needs_validation and fit_spec.info.valid_rows else ""
+    if name is None or needs_validation != bool(prefix):
+        found = prefix + (name or "loss")
+        log.warning("the fit has no metric %r, so ReduceLROnPlateau monitors %r", schedule.monitor, found)
+    return replace(schedule, monitor=prefix + (name or "loss"), mode=schedule.mode if name else "min")
+
+
+def _keep_largest_rate(schedule: Any, optimizer: Any) -> Schedule:
+    """Apply the course of the largest learning rate to all groups of another optimizer."""
+    count = len(optimizer.groups) if isinstance(optimizer, GroupedOptimizer) else 1
+    if isinstance(schedule, GroupPlateau):
+        return replace(schedule, lrs=(1.0,) * count, min_lrs=(max(schedule.min_lrs),) * count)
+    return RecordedSchedule(schedule.interval, {"lr": np.tile(schedule.table["lr"].max(1, keepdims=True), count)})

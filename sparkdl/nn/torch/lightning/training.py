@@ -1,0 +1,224 @@
+"""The `training_step` of a `LightningModule` as a module that returns its loss and its predictions.
+
+The first call with real tensors finds the form of the batch that the step takes, and how the module predicts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils._pytree import tree_map
+
+from sparkdl.errors import InvalidValueError
+from sparkdl.nn.torch.calling import list_tensors
+from sparkdl.nn.torch.capture import BATCH_SIZE, locate_error
+from sparkdl.nn.torch.lightning.predicting import (
+    Columns,
+    build_adapter,
+    call_step,
+    list_batches,
+    list_forward_calls,
+    list_predict_steps,
+)
+from sparkdl.nn.torch.lightning.sharing import Recording
+from sparkdl.nn.torch.lightning.trainer import create_view, mute_metrics
+from sparkdl.nn.torch.losses import has_row_pairs, reject_sum
+from sparkdl.nn.torch.python_state import read_generators
+from sparkdl.nn.torch_types import list_overrides
+
+PREDICTORS = {"predict_step": list_predict_steps, "forward": list_forward_calls}
+LATE_STEP = 100_003  # a prime, at which a step is unlikely to log images
+
+
+class Form(NamedTuple):
+    """How a step is called.
+
+    Attributes:
+        batch: The index in `list_batches`.
+        takes_floats: Whether the labels are floats instead of integers.
+        adds_axis: Whether the labels get an axis of length 1, as in (N, 1) or (N, 1, H, W).
+        mutes_metrics: Whether torchmetrics is turned off, which it is unless it computes the loss.
+        counter: The value of `batch_idx`, `current_epoch` and `global_step`.
+    """
+
+    batch: int
+    takes_floats: bool
+    adds_axis: bool
+    mutes_metrics: bool
+    counter: int = LATE_STEP
+
+
+class TrainingStep:
+    """Runs `training_step` on the columns of a `DataSpec`.
+
+    Attributes:
+        module: The plain module to import. It has the parameters of the `LightningModule`, under the same names.
+        error: Why the step takes none of the batches that have been tried.
+        unused: Descriptions of what the import leaves out.
+        predictor: "predict_step" or "forward", or None if the last layer of the step predicts.
+        reads_labels: Whether the loss depends on the labels.
+    """
+
+    def __init__(self, module: Any, spec: Any) -> None:
+        self._view = create_view(module)
+        self._label_names = tuple(spec.label_columns)
+        self._methods = [name for name in PREDICTORS if name in list_overrides(module)]
+        self._form: Form | None = None
+        self._call_index = 0
+        self._shares_results = True
+        self._progress = -1  # the number of operations before `error`
+        self.module = build_adapter(module, self._view, spec, self._run)
+        self.error: Exception | None = None
+        self.unused: list[str] = []
+        self.predictor: str | None = None
+        self.reads_labels = True
+
+    def _run(self, columns: Columns, labels: Any) -> dict[str, Any]:
+        if self._form is None and not torch.compiler.is_exporting():
+            self._examine(*tree_map(_draw_rows, (columns, labels)))
+        if self._form is None:
+            raise InvalidValueError(str(self.error))
+        recording = Recording()
+        layers: list[Any] = []
+        with contextlib.ExitStack() as hooks:
+            for part in () if self.predictor else self._view.modules():
+                if part is not self._view and any(True for _ in part.parameters()):
+                    hooks.enter_context(part.register_forward_hook(lambda *call: layers.append(call[-1])))
+            given = columns if self._shares_results else tree_map(torch.clone, columns)
+            loss = self._compute_loss(self._form, given, labels, recording)
+        if self.predictor is None:
+            return {"loss": loss, "logits": _find_scores(layers[::-1])}
+        if not self._shares_results:
+            recording = Recording()
+        return {"loss": loss, "logits": self._predict(columns, recording.replay(self._view))}
+
+    def _compute_loss(self, form: Form, columns: Columns, labels: Any, recording: Recording | None = None) -> Any:
+        view = self._view
+        view.trainer.current_epoch = view.trainer.global_step = form.counter
+        labels = labels.to(next(view.parameters()).dtype if form.takes_floats else torch.int64)
+        labels = labels.unsqueeze(1) if form.adds_axis else labels
+        batch = self._list_batches(columns, labels)[form.batch]
+        muted = mute_metrics(view) if form.mutes_metrics else contextlib.nullcontext()
+        with muted, recording or contextlib.nullcontext():
+            result = call_step(view.training_step, batch, form.counter)
+        loss = result.get("loss") if isinstance(result, Mapping) else result
+        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
+            raise TypeError('it must return one number as a tensor, or a dict with that under "loss"')
+        return loss.reshape(()) if loss.ndim else loss
+
+    def _list_batches(self, columns: Columns, labels: Any) -> list[Any]:
+        if self._label_names:
+            return list_batches(columns, labels, self._label_names)
+        return list_batches(columns) + list_batches(columns, list_tensors(columns)[0])
+
+    def _predict(self, columns: Columns, mode: contextlib.AbstractContextManager[Any]) -> Any:
+        call = PREDICTORS[str(self.predictor)](self._view, columns)[self._call_index]
+        with mute_metrics(self._view), mode:
+            return _find_scores(call())
+
+    def _examine(self, columns: Columns, labels: Any) -> None:
+        """Choose the form and the predictor, or else set `error`."""
+
+        def evaluate(form: Form, y: Any = labels, copies: int = 1, recording: Recording | None = None) -> float:
+            torch.default_generator.manual_seed(0)
+            return float(
+                self._compute_loss(form, *tree_map(lambda x: torch.cat([x] * copies), (columns, y)), recording)
+            )
+
+        if (form := self._choose_form(evaluate, len(self._list_batches(columns, labels)))) is None:
+            return
+        generators = read_generators()
+        loss = evaluate(form)
+        try:
+            if evaluate(form) != loss or read_generators() != generators:
+                raise InvalidValueError("It keeps state in Python, or draws random numbers without torch.")
+            reject_sum(lambda copies: evaluate(form, copies=copies))
+        except Exception as error:  # the user's code may raise anything
+            self.error = error
+            self._progress = LATE_STEP
+            return
+        with contextlib.suppress(Exception):  # the first step may log what the stand-in for the trainer lacks
+            if evaluate(form._replace(counter=0)) != loss:
+                form = form._replace(counter=0)
+                self.unused.append("the changes of current_epoch, global_step and batch_idx (they stay 0)")
+        with contextlib.suppress(Exception):  # 0 may be no valid label
+            self.reads_labels = evaluate(form, torch.zeros_like(labels)) != evaluate(form)
+        if self._label_names and not self.reads_labels:
+            self.unused.append("the label (training_step does not read it)")
+        self._choose_predictor(form, columns, labels)
+        self._form = form
+        self.error = None
+
+    def _choose_form(self, evaluate: Callable[..., float], batches: int) -> Form | None:
+        """Return the first form that runs and broadcasts the fewest columns (N, 1) against vectors (N,)."""
+        pairs: dict[Form, int] = {}
+        for mutes, batch, floats, axis in itertools.product(
+            (True, False), range(batches), (True, False), (False, True)
+        ):
+            form = Form(batch, floats, axis, mutes)
+            if 0 in pairs.values() or any(f.batch != batch or f.mutes_metrics != mutes for f in pairs):
+                break
+            recording = Recording()
+            try:
+                loss = evaluate(form, recording=recording)
+                if loss != loss:
+                    raise ValueError("the loss is NaN on random inputs")
+            except Exception as error:  # the user's code may raise anything
+                self._note_failure(error, len(recording.calls))
+                continue
+            pairs[form] = sum(has_row_pairs(arguments, BATCH_SIZE) for arguments, _ in recording.calls.values())
+        return min(pairs, key=pairs.__getitem__, default=None)
+
+    def _note_failure(self, error: Exception, progress: int) -> None:
+        """Keep the error of the call that got furthest."""
+        if progress > self._progress:
+            reason = str(error).strip().partition("\n")[0].rstrip(".")
+            self._progress = progress
+            self.error = InvalidValueError(
+                "Its batch is a tuple of the features and the label, or a dict by column name, and it raised "
+                f"{type(error).__name__}: {reason}{locate_error(error)}"
+            )
+
+    def _choose_predictor(self, form: Form, columns: Columns, labels: Any) -> None:
+        for name in self._methods:
+            self.predictor = name
+            for index in range(len(PREDICTORS[name](self._view, columns))):
+                self._call_index = index
+                alone = Recording()
+                with contextlib.suppress(Exception):  # the user's code may raise anything
+                    if len(expected := self._predict(tree_map(torch.clone, columns), alone)) == BATCH_SIZE:
+                        self._compare_with_step(form, tree_map(torch.clone, columns), labels, alone, expected)
+                        return
+            self.unused.append(f"{name} (it returns no tensor of floats for the features)")
+        self.predictor = None
+        self.unused.append("a forward method (the last layer of training_step predicts instead)")
+
+    def _compare_with_step(self, form: Form, columns: Columns, labels: Any, alone: Recording, expected: Any) -> None:
+        """Stop sharing results if an operation in place would spoil them, and note if the layers get other inputs."""
+        step = Recording()
+        self._compute_loss(form, columns, labels, step)
+        results = step.list_weighted_results()
+        if not all(any(_are_equal(x, y) for y in results) for x in alone.list_weighted_results()[:1]):
+            self.unused.append(f"what training_step does to the features, when {self.predictor} predicts")
+        changes = step.count_changes()
+        shared = self._predict(columns, step.replay(self._view))
+        self._shares_results = _are_equal(shared, expected) and step.count_changes() == changes
+
+
+def _draw_rows(x: Any) -> Any:
+    """Return BATCH_SIZE rows like those of x. Integers are 1, which suits indices, masks and classes."""
+    shape = (BATCH_SIZE, *x.shape[1:])
+    return x.new_empty(shape).uniform_(0.1, 0.9) if x.is_floating_point() else x.new_ones(shape)
+
+
+def _find_scores(result: Any) -> Any:
+    """Return the first tensor of floats that is no scalar."""
+    return [y for y in list_tensors(result) if y.is_floating_point() and y.ndim][0]  # noqa: RUF015
+
+
+def _are_equal(x: Any, y: Any) -> bool:
+    return bool(x.numel() == y.numel() and torch.allclose(x.flatten(), y.flatten().to(x.dtype), atol=1e-6))

@@ -1,0 +1,366 @@
+"""A LightningModule trains as it does under Lightning's Trainer."""
+
+from __future__ import annotations
+
+import warnings
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import sparkdl
+from sparkdl.config import settings
+from sparkdl.errors import ConfigError
+from sparkdl.tuning import search
+
+torch = pytest.importorskip("torch")
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    L = pytest.importorskip("lightning")
+
+import torchmetrics  # noqa: E402
+from torchmetrics.functional import accuracy, mean_absolute_error  # noqa: E402
+
+from tests.support.torch_training import assert_trained_alike, list_warnings, pad  # noqa: E402
+from tests.unit.api.test_torch_tasks import IMAGES, MASKS, PIXELS, dice, encode, focal  # noqa: E402
+
+nn = torch.nn
+F = nn.functional
+schedulers = torch.optim.lr_scheduler
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
+
+X = torch.tensor(np.random.default_rng(0).normal(size=(16, 4)), dtype=torch.float32)
+Y = X[:, :3].argmax(1)
+AMOUNT = X.sum(1)
+ROWS = pd.DataFrame({"x": X.tolist(), "y": Y.tolist(), "amount": AMOUNT.tolist(), "bit": (Y == 0).long().tolist()})
+
+
+class Classifier(L.LightningModule):
+    def __init__(self, lr=0.1):
+        super().__init__()
+        self.save_hyperparameters()
+        self.body = nn.Sequential(nn.Linear(4, 6, bias=False), nn.BatchNorm1d(6), nn.ReLU(inplace=True))
+        self.head = nn.Linear(6, 3)
+        self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=3)
+        self.others = torchmetrics.MetricCollection([torchmetrics.F1Score("multiclass", num_classes=3)])
+
+    def forward(self, x):
+        return F.log_softmax(self.head(self.body(x)), dim=1)
+
+    def training_step(self, batch, batch_idx):
+        x, y = batch
+        scores = self(x.to(self.device))
+        loss = F.nll_loss(scores, y)
+        self.others.update(scores, y)
+        self.log("loss", loss.item())
+        self.log_dict({"a": self.accuracy(scores, y), "b": accuracy(scores, y, "multiclass", num_classes=3)})
+        return {"loss": loss}
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), self.hparams.lr)
+
+
+class Regressor(L.LightningModule):
+    def __init__(self, outputs=1):
+        super().__init__()
+        self.a = nn.Linear(4, 2)
+        self.b = nn.Linear(2, outputs)
+
+    def forward(self, x):
+        return self.b(self.a(x))
+
+    def training_step(self, batch):
+        return F.l1_loss(self(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def derive(base, **methods):
+    return type(base.__name__, (base,), methods)
+
+
+def fit(module, label, rows=ROWS, **options):
+    options = {"epochs": 2, "batch_size": len(rows), "workers": 1, "training": {"dashboard": False}, **options}
+    return sparkdl.fit(rows, module, options.pop("spec", None) or sparkdl.DataSpec(["x"], label), **options)
+
+
+def train_with_lightning(module, batches, epochs):
+    off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        L.Trainer(max_epochs=epochs, accelerator="cpu", **off).fit(module, torch.utils.data.DataLoader(batches, None))
+
+
+def one_cycle(self):
+    groups = [{"params": self.body.parameters()}, {"params": self.head.parameters(), "weight_decay": 0.1}]
+    optimizer = torch.optim.AdamW(groups)
+    scheduler = schedulers.OneCycleLR(optimizer, [0.01, 0.05], total_steps=self.trainer.estimated_stepping_batches)
+    return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
+
+
+def cosine_by_epoch(self):
+    optimizer = torch.optim.Adam(self.head.parameters(), 0.03)
+    return [optimizer], [schedulers.CosineAnnealingLR(optimizer, self.trainer.max_epochs)]
+
+
+def every_third_step(self):
+    optimizer = torch.optim.SGD(self.parameters(), 0.1, momentum=0.9)
+    options = {"scheduler": schedulers.ExponentialLR(optimizer, 0.5), "interval": "step", "frequency": 3}
+    return [{"optimizer": optimizer, "lr_scheduler": options}]
+
+
+@pytest.mark.parametrize("configure", [one_cycle, cosine_by_epoch, every_third_step])
+def test_weights_after_20_steps_equal_those_of_the_trainer(configure, caplog, monkeypatch):
+    batches = []
+    forward = sparkdl.nn.OperatorGraph.forward
+
+    def record_batch(self, p, x, ctx):
+        if ctx.train and len(x) == 8:
+            batches.append(torch.tensor(x))
+        return forward(self, p, x, ctx)
+
+    monkeypatch.setattr(sparkdl.nn.OperatorGraph, "forward", record_batch)
+    module = derive(Classifier, configure_optimizers=configure)()
+    model = fit(module, "y", pd.concat([ROWS] * 2), epochs=5, batch_size=8)
+    assert list_warnings(caplog) == []
+    epochs = iter(torch.stack(batches[-20:]).split(4))
+
+    class Replay(torch.utils.data.Dataset):
+        def __len__(self):
+            return 4
+
+        def __getitem__(self, index):
+            self.epoch = self.epoch if index else next(epochs)
+            return self.epoch[index], self.epoch[index][:, :3].argmax(1)
+
+    train_with_lightning(module, Replay(), 5)
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=1e-4)
+
+
+def test_classifier_keeps_its_class_its_labels_and_its_metrics(tmp_path):
+    rows = ROWS.assign(y=np.array(["a", "b", "c"])[Y])
+    module = Classifier()
+    model = fit(module, "y", rows)
+    trained = model.to_torch()
+    assert type(trained) is Classifier
+    assert module.accuracy.update_count == 0
+    assert accuracy(Y, Y, "multiclass", num_classes=3) == 1
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    np.testing.assert_allclose(loaded.predict(rows), trained(X).exp().detach(), atol=1e-5)
+    assert loaded.evaluate(rows)["accuracy"] == np.mean(loaded.predict_labels(rows) == rows.y)
+    assert type(loaded.to_torch(Classifier())) is Classifier
+
+
+def predict_probabilities(self, batch, batch_idx, dataloader_idx=0):
+    x, _ = batch
+    return self(x).exp_().softmax(1)
+
+
+@pytest.mark.parametrize(
+    ("predict", "expected"),
+    [(predict_probabilities, lambda z: z.exp().softmax(1)), (lambda self, x: self(x).argmax(1), torch.exp)],
+    ids=["in place", "classes"],
+)
+def test_predict_step_leaves_the_training_unchanged(predict, expected):
+    module = derive(Classifier, predict_step=predict)()
+    model = fit(module, "y")
+    assert_trained_alike(model, module, lambda: F.nll_loss(module(X), Y))
+    np.testing.assert_allclose(model.predict(ROWS), expected(module.eval()(X)).detach(), atol=1e-5)
+    assert "accuracy" in model.evaluate(ROWS)
+
+
+def test_labels_take_the_shape_of_the_outputs_and_torchmetrics_may_be_the_loss():
+    module = Regressor()
+    model = fit(module, "amount", metrics=["mae"])
+    assert_trained_alike(model, module, lambda: F.l1_loss(module(X)[:, 0], AMOUNT))
+    module = derive(Regressor, training_step=lambda self, b: mean_absolute_error(self(b["x"])[:, 0], b["amount"]))()
+    assert_trained_alike(fit(module, "amount"), module, lambda: F.l1_loss(module(X)[:, 0], AMOUNT))
+
+
+def test_one_logit_with_a_focal_loss_is_a_classifier():
+    methods = {"training_step": lambda self, b: focal(self.b(self.a(b[0])), b[1])}
+    module = derive(Regressor, forward=lambda self, x: self.b(self.a(x)).sigmoid(), **methods)()
+    model = fit(module, "bit")
+    np.testing.assert_allclose(model.predict(ROWS), model.to_torch()(X).detach(), atol=1e-5)
+    assert model.evaluate(ROWS)["accuracy"] == np.mean(model.predict_labels(ROWS) == ROWS.bit)
+
+
+class Autoencoder(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.encoder = nn.Linear(4, 2)
+        self.decoder = nn.Linear(2, 4)
+
+    def training_step(self, batch, batch_idx):
+        x, _ = batch
+        x = x.view(x.size(0), -1)
+        return F.mse_loss(self.decoder(self.encoder(x)), x)
+
+    configure_optimizers = Regressor.configure_optimizers
+
+
+@pytest.mark.parametrize(("label", "embeds"), [(None, False), (None, True), ("y", True)])
+def test_autoencoder_predicts_with_forward_or_else_its_last_layer(label, embeds):
+    module = (derive(Autoencoder, forward=lambda self, x: self.encoder(x)) if embeds else Autoencoder)()
+    rows = ROWS.assign(x=X.reshape(-1, 2, 2).tolist())
+    model = fit(module, label, rows)
+    assert_trained_alike(model, module, lambda: module.training_step((X, None), 0))
+    codes = module.encoder(X)
+    np.testing.assert_allclose(model.predict(rows), (codes if embeds else module.decoder(codes)).detach(), atol=1e-5)
+
+
+def test_segmenter_keeps_iou_and_mask_files():
+    class Segmenter(Regressor):
+        def forward(self, x):
+            return self.a(x)
+
+        def training_step(self, batch):
+            return dice(self(batch[0]).sigmoid(), batch[1])
+
+    module = Segmenter()
+    module.a = nn.Conv2d(3, 1, 1)
+    masks = MASKS == 0
+    rows = pd.DataFrame({"x": list(map(encode, PIXELS)), "y": list(map(encode, masks.numpy()))})
+    model = fit(module, "y", rows, spec=sparkdl.DataSpec(["x"], "y", shape=(4, 5, 3), scale=1 / 255))
+    assert_trained_alike(model, module, lambda: module.training_step((IMAGES, masks[:, None])))
+    np.testing.assert_array_equal(model.predict_labels(rows), module(IMAGES)[:, 0] > 0)
+    assert "mean_iou" in model.evaluate(rows)
+
+
+def test_transformers_module_takes_the_batch_as_keywords():
+    transformers = pytest.importorskip("transformers")
+
+    class Tuner(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+            rates = {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0}
+            self.model = transformers.BertForSequenceClassification(
+                transformers.BertConfig(vocab_size=9, **sizes, **rates)
+            )
+
+        def forward(self, **inputs):
+            return self.model(**inputs)
+
+        def training_step(self, batch, batch_idx):
+            return self(**batch)[0]
+
+        configure_optimizers = Regressor.configure_optimizers
+
+    ids = [[1, 2, 3], [4, 5], [6, 7, 8, 2], [3, 1]]
+    rows = pd.DataFrame({"input_ids": ids, "attention_mask": [[1] * len(row) for row in ids], "label": [0, 1, 1, 0]})
+    module = Tuner()
+    model = fit(module, None, rows, spec=sparkdl.DataSpec(["input_ids", "attention_mask"], "label"))
+    x = pad(list(map(torch.tensor, ids)))
+    assert_trained_alike(
+        model, module, lambda: module(input_ids=x, attention_mask=x > 0, labels=torch.tensor(rows.label))[0]
+    )
+    assert len(model.model.net.outputs) == 1
+    assert "accuracy" in model.evaluate(rows)
+
+
+def halve_head_rate(self):
+    optimizer = torch.optim.SGD(self.b.parameters(), 0.5)
+    return {"optimizer": optimizer, "lr_scheduler": schedulers.StepLR(optimizer, 1, 0.5)}
+
+
+@pytest.mark.parametrize(
+    ("options", "rates", "trains_all"),
+    [
+        ({"lr": 0.2}, (0.2, 0.1), False),
+        ({"schedule": "constant"}, (0.5, 0.5), False),
+        ({"optimizer": sparkdl.optim.SGD(0.2)}, (0.2, 0.1), True),
+        ({"loss": "mse"}, (0.5, 0.25), False),
+    ],
+    ids=["lr", "schedule", "optimizer", "loss"],
+)
+def test_arguments_of_fit_replace_only_what_they_name(options, rates, trains_all):
+    module = derive(Regressor, configure_optimizers=halve_head_rate)()
+    model = fit(module, "amount", **options)
+    for rate in rates:
+        module.zero_grad()
+        (F.mse_loss if "loss" in options else F.l1_loss)(module(X)[:, 0], AMOUNT).backward()
+        torch.optim.SGD((module if trains_all else module.b).parameters(), rate).step()
+    torch.testing.assert_close(model.state_dict(), dict(module.state_dict()), rtol=0, atol=2e-5)
+
+
+def test_plateau_follows_the_metric_that_the_module_logs(caplog):
+    def configure(self):
+        optimizer = torch.optim.SGD(self.parameters(), 1e-9)
+        scheduler = schedulers.ReduceLROnPlateau(optimizer, "max", 0.5, patience=0, threshold=100, eps=0)
+        return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "val/acc"}
+
+    model = fit(derive(Classifier, configure_optimizers=configure)(), "y", epochs=3, valid=ROWS)
+    assert [row["lr"] for row in model.history] == pytest.approx([1e-9, 1e-9, 5e-10], abs=0, rel=1e-6)
+    assert list_warnings(caplog) == []
+
+
+def test_one_warning_names_all_that_is_not_used(caplog):
+    def step(self, batch):
+        return F.l1_loss(self(batch[0] / 2), batch[1]) / (1 + self.current_epoch)
+
+    hooks = dict.fromkeys(("validation_step", "on_train_epoch_end", "train_dataloader"), lambda self: None)
+    pair = lambda self: [torch.optim.SGD(part.parameters(), 0.1) for part in (self.a, self.b)]  # noqa: E731
+    fit(derive(Regressor, training_step=step, configure_optimizers=pair, **hooks)(), "amount")
+    (warning,) = list_warnings(caplog)
+    assert all(part in warning for part in (*hooks, "current_epoch", "does to the features", "returns 2"))
+
+
+@pytest.mark.parametrize(
+    ("members", "cause"),
+    [
+        ({"automatic_optimization": False}, "manual optimization"),
+        ({"training_step": lambda self, b: F.mse_loss(self(b[0]), b[1], reduction="sum")}, "mean over the rows"),
+        ({"training_step": lambda self, b: self(b[0]).mean() * np.random.rand()}, "random numbers"),  # noqa: NPY002
+        ({"training_step": lambda self, b: self(b[0]).mean() if b[1].sum() > 0 else None}, "control flow"),
+        ({"training_step": lambda self, b: b["image"]}, "raised"),
+    ],
+    ids=["manual", "sum", "numpy", "branch", "key"],
+)
+def test_step_that_cannot_be_imported_gives_way_to_the_default_loss(members, cause, caplog):
+    module = derive(Regressor, **members)()
+    model = fit(
+        module, "amount", spec=sparkdl.DataSpec(["x"], "amount", task="regression"), optimizer=sparkdl.optim.SGD(0.1)
+    )
+    assert_trained_alike(model, module, lambda: F.mse_loss(module(X)[:, 0], AMOUNT))
+    (warning,) = list_warnings(caplog)
+    assert "training_step" in warning
+    assert cause in warning
+
+
+def test_failed_step_without_forward_is_the_error():
+    with pytest.raises(ConfigError, match=r"training_step.*KeyError|training_step.*TypeError"):
+        fit(derive(Autoencoder, training_step=lambda self, batch: self.encoder(batch["x"]) + batch["image"])(), None)
+
+
+@pytest.mark.parametrize("revision", [4, settings.NEWEST_REVISION])
+def test_resumed_fit_keeps_its_loss_and_its_optimizer(revision, tmp_path, monkeypatch):
+    module = derive(Classifier, configure_optimizers=every_third_step)()
+    with monkeypatch.context() as patch:
+        patch.setattr(settings, "NEWEST_REVISION", revision)
+        whole = fit(module, "y", epochs=3, batch_size=4)
+        fit(module, "y", epochs=1, batch_size=4, checkpoints=tmp_path)
+    np.testing.assert_array_equal(fit(module, "y", epochs=3, batch_size=4, checkpoints=tmp_path).params, whole.params)
+    assert isinstance(whole.model.loss, sparkdl.nn.GraphLoss) == (revision > 4)
+
+
+def test_search_passes_arguments_to_configure_optimizers():
+    spec = sparkdl.DataSpec(["x"], "y")
+    options = {"sampler": "grid", "training": {"epochs": 2, "batch_size": 16}, "on_trial": lambda _: None}
+    result = search(ROWS, Classifier, spec, {"model.lr": [1e-9, 0.3]}, valid=ROWS, **options)
+    assert result.model.settings["optimizer.lr"].value == 0.3
+
+
+def test_estimators_train_on_spark(spark):
+    from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
+
+    df = spark.createDataFrame(ROWS.assign(y=ROWS.y.astype(float)))
+    options = {"featuresCol": "x", "maxIter": 2, "batchSize": 16, "numWorkers": 2, "training": {"dashboard": False}}
+    module = Regressor()
+    model = NeuralNetworkRegressor(network=module, labelCol="amount", **options).fit(df)
+    assert_trained_alike(model.trained, module, lambda: F.l1_loss(module(X)[:, 0], AMOUNT))
+    model = NeuralNetworkClassifier(network=Classifier(), labelCol="y", **options).fit(df)
+    assert isinstance(model.trained.model.loss, sparkdl.nn.GraphLoss)
+    assert len(model.transform(df).first().probability) == 3

@@ -1,0 +1,145 @@
+"""A classifier or a segmenter keeps its metrics and its labels with the user's own PyTorch loss."""
+
+from __future__ import annotations
+
+import io
+
+import numpy as np
+import pandas as pd
+import pytest
+from PIL import Image
+
+import sparkdl
+from sparkdl.errors import ConfigError
+
+torch = pytest.importorskip("torch")
+
+from tests.support.torch_training import assert_trained_alike, list_warnings  # noqa: E402
+
+nn = torch.nn
+F = nn.functional
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
+
+X = torch.tensor(np.random.default_rng(0).normal(size=(16, 4)), dtype=torch.float32)
+BITS = (X[:, :3] > 0).long()
+ROWS = pd.DataFrame({"x": X.tolist(), "y": BITS[:, 0].tolist(), "bits": BITS.tolist()})
+ROWS["name"] = np.array(["no", "yes"])[ROWS.y]
+ROWS["tags"] = [[tag for tag, bit in zip("abc", row, strict=True) if bit] for row in ROWS.bits]
+PIXELS = np.random.default_rng(0).integers(0, 256, (6, 4, 5, 3))
+IMAGES = torch.tensor(PIXELS / 255, dtype=torch.float32).permute(0, 3, 1, 2)
+MASKS = torch.tensor(PIXELS.argmax(3))
+
+
+def fit(rows, module, spec=None, **options):
+    training = {"epochs": 2, "batch_size": len(rows), "dashboard": False}
+    return sparkdl.fit(rows, module, spec, optimizer=sparkdl.optim.SGD(0.1), training=training, workers=1, **options)
+
+
+def focal(logits, y):
+    losses = F.binary_cross_entropy_with_logits(logits.reshape(y.shape), y.float(), reduction="none")
+    return ((1 - torch.exp(-losses)) ** 2 * losses).mean()
+
+
+def dice(p, y):
+    return 1 - (2 * (p * y).sum() + 1) / (p.sum() + y.sum() + 1)
+
+
+def multiclass_dice(logits, y):
+    return dice(logits.softmax(1), F.one_hot(y, 3).permute(0, 3, 1, 2))
+
+
+def encode(pixels):
+    file = io.BytesIO()
+    Image.fromarray(np.uint8(pixels)).save(file, "PNG")
+    return file.getvalue()
+
+
+def fit_masks(module, masks, loss, **spec):
+    rows = pd.DataFrame({"photo": list(map(encode, PIXELS)), "mask": list(map(encode, masks.numpy()))})
+    return rows, fit(
+        rows, module, sparkdl.DataSpec(["photo"], "mask", shape=(4, 5, 3), scale=1 / 255, **spec), loss=loss
+    )
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"task": "classification"}, {"classes": [0, 1]}, {"metrics": ["accuracy"]}, {"label": "name"}],
+    ids=lambda options: next(iter(options)),
+)
+def test_declared_classifier_with_one_logit_predicts_labels(options):
+    module = nn.Linear(4, 1)
+    options = {"label": "y", **options}
+    model = fit(ROWS, module, features=["x"], loss=focal, **options)
+    assert_trained_alike(model, module, lambda: focal(module(X), BITS[:, 0]))
+    np.testing.assert_allclose(model.predict(ROWS), module(X).sigmoid().detach(), atol=1e-5)
+    assert model.evaluate(ROWS)["accuracy"] == pytest.approx(
+        np.mean(model.predict_labels(ROWS) == ROWS[options["label"]])
+    )
+
+
+@pytest.mark.parametrize("arguments", [{"spec": sparkdl.DataSpec(["x"], "y")}, {"label": "y", "features": "x"}])
+def test_undeclared_classifier_keeps_its_outputs_and_names_the_setting(arguments, caplog):
+    model = fit(ROWS, nn.Linear(4, 1), loss=focal, **arguments)
+    np.testing.assert_allclose(model.predict(ROWS), model.to_torch()(X).detach(), atol=1e-5)
+    assert 'task="classification"' in list_warnings(caplog)[0]
+
+
+@pytest.mark.parametrize(("label", "task"), [("tags", None), ("bits", "classification"), ("bits", "multilabel")])
+def test_probabilities_of_several_labels_get_no_second_sigmoid(label, task):
+    module = nn.Sequential(nn.Linear(4, 3), nn.Sigmoid())
+    model = fit(ROWS, module, sparkdl.DataSpec(["x"], label, task=task), loss=dice)
+    assert_trained_alike(model, module, lambda: dice(module(X), BITS))
+    np.testing.assert_allclose(model.predict(ROWS), module(X).detach(), atol=1e-5)
+    assert model.evaluate(ROWS)["accuracy"] == pytest.approx(((module(X) > 0.5) == BITS).float().mean().item())
+
+
+@pytest.mark.parametrize(
+    ("layers", "loss"),
+    [
+        ([], lambda z, y: dice(z.sigmoid(), y)),
+        ([], lambda z, y: dice(z.sigmoid(), y.unsqueeze(1))),
+        ([], nn.BCEWithLogitsLoss()),
+        ([nn.Sigmoid()], dice),
+    ],
+    ids=["logits", "adds the channel", "standard", "probabilities"],
+)
+def test_one_channel_segments_masks_of_0_and_255(layers, loss, tmp_path):
+    module = nn.Sequential(nn.Conv2d(3, 1, 1), *layers)
+    masks = (MASKS == 0).float()
+    rows, model = fit_masks(module, 255 * masks, loss)
+    compute = F.binary_cross_entropy_with_logits if isinstance(loss, nn.Module) else lambda z, y: dice(z.sigmoid(), y)
+    assert_trained_alike(model, module, lambda: compute(module[0](IMAGES), masks[:, None]))
+    model.save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    p = module[0](IMAGES)[:, 0].sigmoid().detach().numpy()
+    np.testing.assert_allclose(model.predict(rows), np.stack([1 - p, p], 3), atol=1e-5)
+    np.testing.assert_array_equal(model.predict_labels(rows), 255 * (p > 0.5))
+    pairs = [((p > 0.5) == k, masks.numpy() == k) for k in (0, 1)]
+    assert model.evaluate(rows)["mean_iou"] == pytest.approx(np.mean([(a & b).sum() / (a | b).sum() for a, b in pairs]))
+
+
+def test_several_channels_segment_with_a_dice_loss():
+    module = nn.Conv2d(3, 3, 1)
+    rows, model = fit_masks(module, MASKS, multiclass_dice)
+    assert_trained_alike(model, module, lambda: multiclass_dice(module(IMAGES), MASKS))
+    np.testing.assert_array_equal(model.predict_labels(rows), module(IMAGES).argmax(1))
+    assert model.evaluate(rows).keys() == {"loss", "mean_iou", "accuracy"}
+
+
+def test_unlabeled_pixels_reach_a_loss_that_skips_them_and_never_get_a_gradient(caplog):
+    def skip(z, y):
+        return 2 * F.cross_entropy(z, y, ignore_index=255)
+
+    masks = torch.where(IMAGES[:, 0] < 0.2, 255, MASKS)
+    module = nn.Conv2d(3, 3, 1)
+    _, model = fit_masks(module, masks, skip, unlabelled=255)
+    assert_trained_alike(model, module, lambda: skip(module(IMAGES), masks))
+    assert not any("skip" in warning for warning in list_warnings(caplog))
+    _, model = fit_masks(module, masks, lambda z, y: F.cross_entropy(z, y), unlabelled=255)
+    assert_trained_alike(model, module, lambda: skip(module(IMAGES), masks) / 2 * (masks != 255).float().mean())
+    assert any("skip the value 255" in warning for warning in list_warnings(caplog))
+
+
+def test_loss_that_needs_one_hot_masks_is_refused():
+    with pytest.raises(ConfigError, match="one_hot"):
+        fit_masks(nn.Conv2d(3, 3, 1), MASKS, lambda z, y: dice(z.softmax(1), y))
