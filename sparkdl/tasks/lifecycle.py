@@ -12,7 +12,7 @@ import pyarrow as pa
 from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
-from sparkdl.data import DataFiles, DataInfo, DataSpec
+from sparkdl.data import DataFiles, DataInfo, DataSpec, PaddedTensor
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.options import ReaderOptions
@@ -233,6 +233,10 @@ class TaskLifecycle:
             texts = [at for feature, at in data.preprocess.iter_slices() if feature.column.kind.token_bytes]
             for at in texts:  # zeros are padding
                 x[:, at] = np.arange(at.stop - at.start) < data.lengths.mean_tokens / len(texts)
+        for feature, at in data.preprocess.iter_slices() if isinstance(data.preprocess, TableEncoder) else ():
+            if isinstance(kind := feature.column.kind, PaddedTensor):  # its cells hold the bytes of a list
+                x = x.astype(object)
+                x[:, at] = np.ones(kind.shape).tobytes()
         shape = model.loss.infer_prediction_shape(model.out_shape) if self.needs_label_column else data.target_shape
         if data.classes:
             return x, rng.integers(0, shape[-1], (rows, *shape[:-1]))

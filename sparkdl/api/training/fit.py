@@ -238,7 +238,7 @@ def fit(
     converted = convert_torch_optimization(call.net, given)
     rules = converted["optimizer"], converted["schedule"]
     training = resolve_training_options(converted["training"], effort)
-    return run_fit(
+    model = run_fit(
         call.data,
         call.spec,
         FitSettings(call.net, call.loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
@@ -257,6 +257,9 @@ def fit(
         workers=workers,
         backend=backend,
     )
+    if isinstance(weights, TrainedModel) and call.net is weights.model.net:  # the graph of a module from elsewhere
+        return replace(model, _module=weights._module)
+    return model
 
 
 def run_fit(
