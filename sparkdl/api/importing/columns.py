@@ -53,7 +53,7 @@ class Network(NamedTuple):
 def describe_features(spec: DataSpec, example: Any, guesses: Mapping[str, Argument]) -> tuple[DataSpec, list[Column]]:
     """Return the spec with its image options, and the features as in `example`, the spec, or else `guesses`.
 
-    Any other feature is a number. A wrong guess cannot change a prediction, because scoring checks each row's shape.
+    Any other feature is a number. A wrong shape cannot change a prediction, because scoring checks each row's shape.
     """
     if spec.standardize or spec.numbers or any(isinstance(kind, Number) for kind in spec.columns.values()):
         raise ConfigError(

@@ -17,7 +17,7 @@ from sparkdl.api.array_pairs import convert_features
 from sparkdl.api.frames import ArrowStream, convert_frame, is_instance, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
-from sparkdl.data import Categories, Chat, DataInfo, Text
+from sparkdl.data import Categories, Chat, DataInfo, PaddedTensor, Tensor, Text
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.in_memory import is_vector
 from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS
@@ -137,7 +137,9 @@ def _list_values(x: Any, info: DataInfo) -> Any:
 
 def _reads_lists(info: DataInfo, name: str) -> bool:
     """Return whether one value of the column is itself a list, such as a sentence or a chat."""
-    return isinstance(info.scoring_spec.columns.get(name), Categories | Chat | TaggedText)
+    kind = info.scoring_spec.columns.get(name)
+    is_flat_array = isinstance(kind, Tensor) and len(kind.shape) == 1
+    return is_flat_array or isinstance(kind, Categories | Chat | PaddedTensor | TaggedText)
 
 
 def match_rows(x: Any, names: Sequence[str]) -> dict[str, Any] | list[dict[str, Any]] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -12,13 +13,13 @@ from sparkdl.api.torch.modules import _take_channels_last
 from sparkdl.api.training.columns import Column
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import OperatorGraph
-from sparkdl.nn.operators.program import iter_references
+from sparkdl.nn.operators.program import REFERENCE
 from sparkdl.nn.torch.capture import UnsupportedModuleError
+from sparkdl.nn.torch.lightning.predicting import get_scoring_module
 from sparkdl.nn.torch.modules import copy_module
 from sparkdl.nn.torch.scoring import guess_input, prepare_module, verify_predictions
 
-REARRANGING = ("to", "view", "reshape", "squeeze", "unsqueeze", "flatten", "permute", "select", "clone", "detach")
+log = logging.getLogger(__name__)
 
 
 def import_trained_module(
@@ -32,7 +33,7 @@ def import_trained_module(
     try:
         try:
             network = _import_network(module, spec, features, output, allows_training=True)
-        except ValueError:  # only training may need what cannot be imported, such as auxiliary outputs
+        except (ValueError, NotImplementedError):  # the cause may lie in training, as with auxiliary outputs
             network = _import_network(module, spec, features, output, allows_training=False)
     except ValueError as error:
         if not is_guessed or isinstance(error, UnsupportedModuleError):
@@ -42,14 +43,17 @@ def import_trained_module(
         ) from error
     if is_guessed and network.graph.has_varying_outputs:
         raise ConfigError(f"The module does not show whether its features are single values or lists. {SHAPE_REMEDY}")
+    casts = {step.args[0] for step in network.graph.steps if step.operator == "to" and step.args[1] == "int64"}
+    if is_guessed and any(x.dtype == "float" and REFERENCE + x.name in casts for x in network.graph.inputs):
+        log.warning("the module's integer inputs are read as floats, which rounds those above 2**24. Pass example=...")
     return network, replace(spec, dtype="float64") if network.sample.dtype == "float64" else spec, features
 
 
 def _import_network(
     module: Any, spec: DataSpec, features: Sequence[Column], output: str | int | None, *, allows_training: bool
 ) -> Network:
-    with prepare_module(module, output, allows_training=allows_training):
-        imported, _ = import_module(module, spec.for_scoring(), features, (), None)
+    with prepare_module(get_scoring_module(module, spec), output, allows_training=allows_training) as prepared:
+        imported, _ = import_module(prepared, spec.for_scoring(), features, (), None)
         sample = verify_predictions(imported)
     graph = _take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph
     names = dict(module.named_parameters()).keys()
@@ -58,12 +62,4 @@ def _import_network(
         variables = [replace(v, role="parameter") if v.name in names and not v.data else v for v in variables]
     net = replace(graph, variables=variables, groups_by_length=graph.pads_inputs)
     net = net.with_initial_values(vars(graph)["_initial_values"])
-    return Network(net, net, sample, _ends_in_sigmoid(net), copy_module(module, omitted=names))
-
-
-def _ends_in_sigmoid(graph: OperatorGraph) -> bool:
-    steps = {step.name: step for step in graph.steps}
-    step = steps.get(graph.outputs[0].name)
-    while step is not None and step.operator in REARRANGING:
-        step = steps.get(next(iter_references(step.args)))
-    return step is not None and step.operator == "sigmoid"
+    return Network(net, net, sample, imported.final_activation == "sigmoid", copy_module(module, omitted=names))

@@ -19,6 +19,7 @@ from sparkdl.nn.operators.registry import Run
 from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class
 from sparkdl.nn.torch.comparing import NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
 from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate
+from sparkdl.nn.torch.lightning.trainer import share_attributes
 from sparkdl.nn.torch.modules import ImportedModule
 from sparkdl.nn.torch.programs import State
 from sparkdl.nn.torch.trials import draw_inputs, run_module
@@ -46,21 +47,26 @@ def guess_input(module: Any) -> Argument | None:
 
 
 @contextlib.contextmanager
-def prepare_module(module: Any, output: str | int | None, *, allows_training: bool) -> Iterator[None]:
-    """Within the block, let a module return only `output`, and without `allows_training` stay in evaluation mode."""
+def prepare_module(module: Any, output: str | int | None, *, allows_training: bool) -> Iterator[Any]:
+    """Yield a module that returns only `output`. Without `allows_training`, it is frozen in evaluation mode."""
     if isinstance(module, torch.jit.ScriptModule):
         raise UnsupportedModuleError(
             "torch.export cannot capture TorchScript. Pass an instance of the original class, after "
             "load_state_dict(scripted.state_dict()), or the file from torch.onnx.export(scripted, ..., dynamo=False)."
         )
-    with LOCK, contextlib.ExitStack() as undo, torch.set_grad_enabled(allows_training):
+
+    def call_and_select(_: Any, *args: Any, **kwargs: Any) -> Any:
+        return _select_output(module(*args, **kwargs), output or 0)
+
+    with LOCK, contextlib.ExitStack() as undo:
         undo.callback(Snapshot(module).restore)
-        if output is not None:
-            module.register_forward_hook(lambda _, arguments, result: _select_output(result, output))
         if not allows_training:
             switch = functools.partial(type(module).train, module, False)
             module.train = module.eval = lambda mode=True: switch()
-        yield
+            for p in module.parameters():
+                undo.callback(p.requires_grad_, p.requires_grad)
+                p.requires_grad_(False)
+        yield module if output is None else share_attributes(module, type(module), {"__call__": call_and_select})
 
 
 def _select_output(result: Any, output: str | int) -> Any:
