@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -39,7 +39,7 @@ def import_model(
     if isinstance(source, str):
         source = read_onnx_file(source)
         names = list(list_inputs(source))
-        import_network = import_onnx_model
+        import_network: Callable[..., Any] = import_onnx_model
     else:
         from sparkdl.api.torch.scoring import import_trained_module
 

@@ -15,9 +15,8 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn.operators.program import REFERENCE
 from sparkdl.nn.torch.capture import UnsupportedModuleError
-from sparkdl.nn.torch.lightning.predicting import get_scoring_module
 from sparkdl.nn.torch.modules import copy_module
-from sparkdl.nn.torch.scoring import guess_input, prepare_module, verify_predictions
+from sparkdl.nn.torch.scoring import follow_predict_step, guess_input, prepare_module, verify_predictions
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +51,7 @@ def import_trained_module(
 def _import_network(
     module: Any, spec: DataSpec, features: Sequence[Column], output: str | int | None, *, allows_training: bool
 ) -> Network:
-    with prepare_module(get_scoring_module(module, spec), output, allows_training=allows_training) as prepared:
+    with prepare_module(follow_predict_step(module, spec), output, allows_training=allows_training) as prepared:
         imported, _ = import_module(prepared, spec.for_scoring(), features, (), None)
         sample = verify_predictions(imported)
     graph = _take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph

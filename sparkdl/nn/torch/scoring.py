@@ -16,13 +16,16 @@ from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.operators.registry import Run
+from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class
 from sparkdl.nn.torch.comparing import NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
 from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate
-from sparkdl.nn.torch.lightning.trainer import share_attributes
+from sparkdl.nn.torch.lightning.predicting import Columns, build_adapter, count_rows, list_predict_steps
+from sparkdl.nn.torch.lightning.trainer import create_view, mute_metrics, share_attributes
 from sparkdl.nn.torch.modules import ImportedModule
 from sparkdl.nn.torch.programs import State
 from sparkdl.nn.torch.trials import draw_inputs, run_module
+from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +47,31 @@ def guess_input(module: Any) -> Argument | None:
         if isinstance(first, torch.nn.BatchNorm1d | torch.nn.LayerNorm)
         else None
     )
+
+
+def follow_predict_step(module: Any, spec: Any) -> Any:
+    """Return a module whose `forward` calls a LightningModule's own `predict_step`, or else `module` itself."""
+    if not is_lightning_module(module) or "predict_step" not in list_overrides(module):
+        return module
+    view = create_view(module)
+    accepted: list[int] = []
+
+    def predict(columns: Columns, labels: None) -> Any:
+        calls = list_predict_steps(view, columns)
+        errors: list[Exception] = []
+        # A call that fails can still fix the batch size of an export, so an export repeats the last call that worked.
+        for i in accepted[-1:] if accepted and torch.compiler.is_exporting() else range(len(calls)):
+            try:
+                with mute_metrics(view):
+                    result = calls[i]()
+                if list_tensors(result)[0].shape[0] == count_rows(columns):
+                    accepted.append(i)
+                    return result
+            except Exception as error:  # the user's code may raise anything
+                errors.append(error)
+        raise errors[0] if errors else InvalidValueError("predict_step must return one prediction per row")
+
+    return build_adapter(module, view, spec, predict)
 
 
 @contextlib.contextmanager
