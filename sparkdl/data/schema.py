@@ -295,7 +295,7 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         no_rows = pa.record_batch({name: pa.nulls(0, schema.field(name).type) for name in spec.required_columns})
         made = tuple(spec._target_maker.make_targets(no_rows, spec).schema.names)
         field = StorageField(made, "scalars", "float64", (len(made),), largest=get_max_float(spec.dtype))
-        if not spec._target_maker.copies_features:
+        if not spec._target_maker.copies_features or spec.image != "none":
             return field
         features = _choose_feature_storage(spec, schema)
         return field if features.table else replace(features, dtype="float64", keep=False, largest=field.largest)

@@ -14,7 +14,7 @@ import pyarrow as pa
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss, Quantile, Reduce, has_affine_output, unwrap_loss
+from sparkdl.nn import GraphLoss, Layer, Loss, Quantile, Reduce, has_affine_output, unwrap_loss
 from sparkdl.nn.losses.basic import ElementwiseLoss
 from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
 from sparkdl.tasks._scaling import scale_targets
@@ -248,6 +248,14 @@ class Task(TaskLifecycle, ABC):
     def count_leak_candidates(self, columns: Sized) -> int:
         """Count the feature `columns` that could leak the label. None can if the features are the targets."""
         return 0 if self.copies_features else len(columns)
+
+    def find_mask_shape(self, spec: DataSpec, features: Shape, label: Shape) -> Shape | None:
+        """Return the (H, W) of the masks, given the shapes of the columns' values, or None for other labels."""
+        return None
+
+    def adopt_mask_loss(self, loss: GraphLoss, spec: DataSpec, *, gives_probabilities: bool) -> Loss:
+        """Return an imported loss of whole masks as a loss of this task, or raise ConfigError if it is none."""
+        return loss
 
     def name_prompts(self, data: DataInfo) -> dict[str, str]:
         """Return the prompts that a fine-tuned encoder exports besides its own, by name."""

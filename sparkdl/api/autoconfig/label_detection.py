@@ -252,6 +252,11 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
     return LabelChoice(spec, loss, network)
 
 
+def resolve_mask_loss(spec: DataSpec, loss: Any) -> Any:
+    """Convert the loss that `resolve_label` has left to a PyTorch module, if the network has turned out to be none."""
+    return resolve_position_loss(spec, loss) if spec.has_masks else loss
+
+
 def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
     """Return whether label lists must hold one class per step of the feature, instead of a multi-label set."""
     name = name_network(net)

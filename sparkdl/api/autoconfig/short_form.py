@@ -39,7 +39,7 @@ from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss
-from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
@@ -156,6 +156,9 @@ def _complete_arguments(data: Any, wishes: Wishes, has_validation_set: bool, imp
         _check_loss(options["task"], resolve_component("loss", stored.get("loss") if loss is None else loss))
     if stored:
         return _continue_model(data, net, options, excluded, loss, stored, has_validation_set)
+    has_label = "label" in options or "label" in _imply_options(data, None, loss, implied)
+    if is_lightning_module(net) and "features" in options and not has_label and not excluded:  # nothing is left open
+        return Call(data, net, resolve_spec(options), loss)
     has_row_labels = options.get("task") == "classification"
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):

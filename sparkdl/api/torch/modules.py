@@ -16,6 +16,7 @@ import numpy as np
 
 from sparkdl._typing import Label, Shape
 from sparkdl.api.autoconfig.arrays import expect_image_files
+from sparkdl.api.autoconfig.label_detection import resolve_mask_loss
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import _open_source
 from sparkdl.api.torch._labels import follow_label_names
@@ -74,8 +75,7 @@ def import_network_and_loss(
         settings = replace(settings, loss=BinaryCrossEntropy())
     if module is None:
         _reject_module_options(spec, graph)
-    if module is None and spec.has_masks:
-        settings = replace(settings, loss=resolve_position_loss(spec, settings.loss))
+        settings = replace(settings, loss=resolve_mask_loss(spec, settings.loss))
     if is_lightning_module(module) and not is_released:
         return _adapt_to_lightning(data, spec, settings, classes, module)
     if module is not None or graph is not None:
@@ -195,23 +195,26 @@ def _adapt_to_graph(
     if graph is None and data is not None:
         spec = _recognize_images(data, spec)
     features, labels = _describe_features_and_labels(data, spec)
+    is_mask = any(label.is_mask for label in labels)
     is_function = callable(settings.loss) and not getattr(settings.loss, "__module__", "").startswith(LIBRARIES)
     has_string_lists = any(label.element == "string" and is_list(label.arrow_type) for label in labels)
-    if (step is not None and spec.label and not spec.has_masks) or (is_function and has_string_lists):
+    if (step is not None and spec.label and not is_mask) or (is_function and has_string_lists):
         spec = resolve_multilabel_target(data, spec, None)[0]  # the tags give the labels their shape
         features, labels = _describe_features_and_labels(data, spec) if spec.tags else (features, labels)
+    if step is not None and spec.label is None and spec.image != "none":  # the targets are zeros
+        labels = [labels[0]._replace(shape=())]
     imported = None
     given = settings.loss
     if graph is None:
         from sparkdl.api.torch._arguments import import_module
 
         # Masks have a default loss, which a module's `labels` argument does not replace.
-        stated = SoftmaxCrossEntropy() if spec.has_masks and given is None else given
+        stated = SoftmaxCrossEntropy() if is_mask and given is None else given
         imported, given = import_module(module, spec, features, labels, stated)
         graph = imported.graph
-    if spec.has_masks and step is None and not takes_whole_masks(given, _count_channels(graph)):
+    if is_mask and step is None and not takes_whole_masks(given, _count_channels(graph)):
         given = resolve_position_loss(spec, given)
-    loss = given
+    loss: Any = given
     if is_foreign_loss(given):
         are_padded = graph.has_varying_outputs and len(labels) == 1 and has_positions(labels[0], features)
         loss = convert_loss(given, spec, labels, classes, graph, imported and imported.outputs, are_padded)
@@ -234,7 +237,7 @@ def _adapt_to_graph(
         graph, settings = _complete_import(imported, data, spec, settings, features)
     if loss is None:
         _check_default_loss(graph)
-    if spec.has_masks and isinstance(loss, GraphLoss):
+    if is_mask and isinstance(loss, GraphLoss):
         channels = math.prod(graph.outputs[0].shape[:-2])
         if classes is None and channels > 1:  # one channel takes any two values, such as 0 and 255
             classes = list(range(channels))
@@ -270,10 +273,10 @@ def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Colum
     columns = describe_columns(data, spec, [*spec.features, *spec.label_columns], _list_declared_shapes(spec))
     features = [_check_feature(column, spec) for column in columns[: len(spec.features)]]
     labels = columns[len(spec.features) :]
-    if spec.has_masks and len(labels[0].shape) != 2:  # files, which are decoded to the size of the images
-        size = features[0].shape[:2] if spec.image != "none" else features[0].shape[-2:]
-        labels = [labels[0]._replace(element="int64", shape=size)]
-    return features, features if choose_task(spec, None).copies_features else labels
+    task = choose_task(spec, None)
+    if labels and (shape := task.find_mask_shape(spec, features[0].shape, labels[0].shape)) is not None:
+        labels = [labels[0]._replace(element="int64", shape=shape, is_mask=True)]
+    return features, features if task.copies_features else labels
 
 
 def _warn_of_padded_labels(loss: Loss | None, features: Sequence[Column], labels: Sequence[Column]) -> None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.training.sample import MAX_VALUES, Rows
 from sparkdl.data import DataInfo
-from sparkdl.nn import GraphLoss, Loss, Model, PerPixel, PerStep, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import GraphLoss, Loss, Model, OperatorGraph, PerPixel, PerStep, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
@@ -82,7 +82,7 @@ def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
     if isinstance(loss, PerStep):
         prediction = np.tile(prediction, shape[0])
     inner = loss.loss if isinstance(loss, PerPixel) else loss
-    has_other_outputs = isinstance(inner, GraphLoss) and len(inner._graph.inputs) > 2
+    has_other_outputs = isinstance(inner, GraphLoss) and len(cast(OperatorGraph, inner.graph).inputs) > 2
     if prediction.size != math.prod(shape) or has_other_outputs:
         return None
     target = prediction.reshape(shape)

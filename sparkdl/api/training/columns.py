@@ -41,6 +41,7 @@ class Column(NamedTuple):
     shape: Shape
     arrow_type: pa.DataType
     lengths: tuple[int, ...] = ()
+    is_mask: bool = False
 
 
 def describe_columns(data: Any, spec: DataSpec, names: Sequence[str], known: dict[str, Shape]) -> list[Column]:

@@ -66,7 +66,7 @@ def convert_loss(
         shape = graph.out_shape(graph.in_shape)[:1]
     axes = [y.varying_axis for y in graph.outputs]
     shapes = [y.shape for y in graph.outputs]
-    if spec.has_masks:
+    if labels[0].is_mask:
         from sparkdl.nn.torch.losses import Targets, import_loss
 
         return import_loss(loss, outputs, Targets(shape, are_masks=True))

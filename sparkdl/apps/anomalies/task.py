@@ -319,6 +319,8 @@ class InputRegression(Task):
         return loss.target == "values" and (loss.comparable or _is_computed_by_network(loss))
 
     def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
+        if spec.image != "none":  # only a network that computes its own loss trains on image files
+            return super().make_targets(rows, spec)
         for name in spec.features:
             kind = get_logical_type(rows.schema.field(name).type)
             is_array = is_list(kind) or is_ml_vector_type(kind)
@@ -331,6 +333,8 @@ class InputRegression(Task):
 
     def adapt_loss(self, loss: nn.Loss, net: nn.Layer, data: DataInfo) -> tuple[nn.Loss, DataInfo]:
         """Let the network restore the scaled features that it reads, and predict in the columns' own units."""
+        if data.spec.image != "none" and not _is_computed_by_network(loss):
+            raise ConfigError("Only a LightningModule reconstructs image files. Decode them to a column of arrays.")
         scaling = data.preprocess
         if not isinstance(scaling, Preprocess):
             return super().adapt_loss(loss, net, data)

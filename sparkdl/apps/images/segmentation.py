@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import cast
 
 import numpy as np
 import pyarrow as pa
@@ -14,7 +15,9 @@ from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.spec import SEGMENTATION as NAME
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss, PerPixel
+from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph, PerPixel
+from sparkdl.nn.losses.graph import Link
+from sparkdl.nn.losses.graph_probing import prefers_true_class, skips_pixels
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis, choose_colors
 from sparkdl.tasks.classification import choose_classes
@@ -63,6 +66,29 @@ class Segmentation(PositionClasses):
         shape = tuple(net.out_shape(data.shape))
         is_first = shape[1:] == data.target_shape and (net.is_imported or shape[:2] != data.target_shape)
         return PerPixel(inner, channels_first=is_first), data
+
+    def find_mask_shape(self, spec: DataSpec, features: Shape, label: Shape) -> Shape | None:
+        if len(label) == 2:
+            return label
+        return features[:2] if spec.image != "none" else features[-2:]  # files are decoded to the size of the images
+
+    def adopt_mask_loss(self, loss: GraphLoss, spec: DataSpec, *, gives_probabilities: bool) -> Loss:
+        shape = cast(OperatorGraph, loss.graph).inputs[0].shape
+        channels = math.prod(shape[:-2])
+        has_scores = shape[-2:] == loss.target_shape[-2:] and len(shape) <= 3
+        if not has_scores or (channels > 1 and not prefers_true_class(loss, channels)):
+            raise ConfigError(
+                "The loss of a segmentation must take scores (N, classes, H, W) and masks of class indices; got scores "
+                f"{shape} and masks {loss.target_shape} per row. Keep the resolution, and call one_hot inside the loss."
+            )
+        if spec.unlabelled is not None and skips_pixels(loss, channels, spec.unlabelled):
+            loss = replace(loss, ignore_index=spec.unlabelled)
+        elif spec.unlabelled is not None:
+            log.warning(
+                "the loss does not skip the value %d, so it counts as class 0, with no gradient", spec.unlabelled
+            )
+        link: Link = "identity" if gives_probabilities else "softmax" if channels > 1 else "sigmoid"
+        return replace(loss, target="classes", link=link, from_logits=True, comparable=True, predicted=None)
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return MaskDecoder(shape, values=data.classes)

@@ -50,7 +50,7 @@ class Classifier(L.LightningModule):
     def training_step(self, batch, batch_idx):
         x, y = batch
         scores = self(x.to(self.device))
-        loss = F.nll_loss(scores, y)
+        loss = F.nll_loss(scores, y.long())
         self.others.update(scores, y)
         self.log("loss", loss.item())
         self.log_dict({"a": self.accuracy(scores, y), "b": accuracy(scores, y, "multiclass", num_classes=3)})
@@ -165,7 +165,7 @@ def predict_probabilities(self, batch, batch_idx, dataloader_idx=0):
 )
 def test_predict_step_leaves_the_training_unchanged(predict, expected):
     module = derive(Classifier, predict_step=predict)()
-    model = fit(module, "y")
+    model = fit(module, "y", ROWS.assign(y=ROWS.y.astype(float)))
     assert_trained_alike(model, module, lambda: F.nll_loss(module(X), Y))
     np.testing.assert_allclose(model.predict(ROWS), expected(module.eval()(X)).detach(), atol=1e-5)
     assert "accuracy" in model.evaluate(ROWS)
@@ -209,6 +209,16 @@ def test_autoencoder_predicts_with_forward_or_else_its_last_layer(label, embeds)
     assert_trained_alike(model, module, lambda: module.training_step((X, None), 0))
     codes = module.encoder(X)
     np.testing.assert_allclose(model.predict(rows), (codes if embeds else module.decoder(codes)).detach(), atol=1e-5)
+
+
+def test_autoencoder_of_image_files_needs_no_label():
+    module = derive(Autoencoder, forward=lambda self, x: self.encoder(x)[:, :1])()
+    module.encoder = nn.Linear(60, 2)
+    module.decoder = nn.Linear(2, 60)
+    rows = pd.DataFrame({"x": list(map(encode, PIXELS))})
+    model = fit(module, None, rows, spec={"shape": (4, 5, 3), "scale": 1 / 255}, features="x")
+    assert_trained_alike(model, module, lambda: module.training_step((IMAGES.contiguous(), None), 0))
+    np.testing.assert_allclose(model.predict(rows), module(IMAGES.flatten(1)).detach(), atol=1e-5)
 
 
 def test_segmenter_keeps_iou_and_mask_files():
@@ -259,6 +269,12 @@ def test_transformers_module_takes_the_batch_as_keywords():
     )
     assert len(model.model.net.outputs) == 1
     assert "accuracy" in model.evaluate(rows)
+
+
+def test_from_pretrained_scores_with_predict_step():
+    module = derive(Regressor, predict_step=lambda self, batch, batch_idx: self(batch[0]).exp())()
+    model = sparkdl.from_pretrained(module, ["x"])
+    np.testing.assert_allclose(model.predict(ROWS).ravel(), module(X).exp().detach().ravel(), atol=1e-5)
 
 
 def halve_head_rate(self):

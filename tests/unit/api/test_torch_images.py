@@ -49,8 +49,9 @@ def test_a_step_on_mask_files_is_that_of_pytorch(tmp_path):
     expected = module(x).softmax(1).permute(0, 2, 3, 1).detach()
     np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(rows), expected, atol=1e-5)
     assert sparkdl.load(tmp_path / "model").verdict.baseline["mean_iou"] > 0
-    for other in (torch.nn.NLLLoss(), torch.nn.BCEWithLogitsLoss(), lambda z, y: z.softmax(1).mean()):
-        with pytest.raises(ConfigError, match="nested lists"):
+    assert "mean_iou" in fit(rows, module, loss=torch.nn.NLLLoss(ignore_index=255)).evaluate(rows)
+    for other, rule in ((torch.nn.BCEWithLogitsLoss(), "must accept"), (lambda z, y: z.softmax(1).mean(), "indices")):
+        with pytest.raises(ConfigError, match=rule):
             fit(rows, module, loss=other)
 
 

@@ -79,7 +79,10 @@ class TrainingStep:
 
     def _run(self, columns: Columns, labels: Any) -> dict[str, Any]:
         if self._form is None and not torch.compiler.is_exporting():
-            self._examine(*tree_map(_draw_rows, (columns, labels)))
+            drawn = _draw_rows(labels)
+            if not drawn.is_floating_point():  # the loss may ignore either value
+                drawn[::2] = 0
+            self._examine(tree_map(_draw_rows, columns), drawn)
         if self._form is None:
             raise InvalidValueError(str(self.error))
         recording = Recording()
@@ -118,19 +121,21 @@ class TrainingStep:
     def _predict(self, columns: Columns, mode: contextlib.AbstractContextManager[Any]) -> Any:
         call = PREDICTORS[str(self.predictor)](self._view, columns)[self._call_index]
         with mute_metrics(self._view), mode:
-            return _find_scores(call())
+            scores = _find_scores(call())
+        # A view that was made without gradients still claims to need one.
+        return scores.detach() if scores.requires_grad and scores.grad_fn is None else scores
 
     def _examine(self, columns: Columns, labels: Any) -> None:
         """Choose the form and the predictor, or else set `error`."""
 
         def evaluate(form: Form, y: Any = labels, copies: int = 1, recording: Recording | None = None) -> float:
             torch.default_generator.manual_seed(0)
-            return float(
-                self._compute_loss(form, *tree_map(lambda x: torch.cat([x] * copies), (columns, y)), recording)
-            )
+            x, y = tree_map(lambda part: torch.cat([part] * copies), (columns, y))
+            return float(self._compute_loss(form, x, y, recording))
 
-        if (form := self._choose_form(evaluate, len(self._list_batches(columns, labels)))) is None:
+        if (chosen := self._choose_form(evaluate, len(self._list_batches(columns, labels)))) is None:
             return
+        form: Form = chosen
         generators = read_generators()
         loss = evaluate(form)
         try:
@@ -146,7 +151,7 @@ class TrainingStep:
                 form = form._replace(counter=0)
                 self.unused.append("the changes of current_epoch, global_step and batch_idx (they stay 0)")
         with contextlib.suppress(Exception):  # 0 may be no valid label
-            self.reads_labels = evaluate(form, torch.zeros_like(labels)) != evaluate(form)
+            self.reads_labels = evaluate(form, torch.zeros_like(labels)) != evaluate(form, torch.ones_like(labels))
         if self._label_names and not self.reads_labels:
             self.unused.append("the label (training_step does not read it)")
         self._choose_predictor(form, columns, labels)
