@@ -7,6 +7,7 @@ statistics of BatchNorm twice, so the repeated operations return their recorded 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch.utils._pytree import tree_flatten, tree_map
 
 from sparkdl.nn.torch.calling import list_tensors
 
+IN_PLACE = re.compile(r"\w*[^_]_|__(i(add|sub|mul|truediv|pow)|setitem)__")
 PLAIN = (int, float, str, slice, torch.SymInt, torch.SymFloat, torch.Size, torch.dtype, torch.device)
 
 
@@ -23,11 +25,13 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
     Attributes:
         calls: The arguments and the result of each distinct operation.
+        may_be_spoiled: Whether a replay has run a new operation in place, which may have changed a recorded result.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.calls: dict[Any, tuple[list[Any], Any]] = {}
+        self.may_be_spoiled = False
         self._buffers: set[int] | None = None
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -41,6 +45,7 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         if key in self.calls:
             return self.calls[key][1]
         args, kwargs = tree_map(lambda x: x.clone() if id(x) in buffers else x, (args, kwargs or {}))
+        self.may_be_spoiled |= bool(kwargs.get("inplace") or IN_PLACE.fullmatch(getattr(function, "__name__", "")))
         return function(*args, **kwargs)
 
     @contextlib.contextmanager
@@ -52,10 +57,6 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             yield
         for buffers, contents in saved:
             buffers.update(contents)
-
-    def count_changes(self) -> int:
-        """Count the operations in place that the recorded results have seen."""
-        return sum(y._version for _, result in self.calls.values() for y in list_tensors(result))
 
     def list_weighted_results(self) -> list[Any]:
         """Return the results of the operations on parameters, in order."""

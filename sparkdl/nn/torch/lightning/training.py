@@ -209,9 +209,8 @@ class TrainingStep:
         results = step.list_weighted_results()
         if not all(any(_are_equal(x, y) for y in results) for x in alone.list_weighted_results()[:1]):
             self.unused.append(f"what training_step does to the features, when {self.predictor} predicts")
-        changes = step.count_changes()
         shared = self._predict(columns, step.replay(self._view))
-        self._shares_results = _are_equal(shared, expected) and step.count_changes() == changes
+        self._shares_results = _are_equal(shared, expected) and not step.may_be_spoiled
 
 
 def _draw_rows(x: Any) -> Any:
