@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import pickle
 import signal
 import sys
 import tempfile
@@ -142,7 +143,13 @@ class _WorkerProcesses:
         for member in members:
             process = new_process(_run_worker_process, (member, fn, prepare), f"sparkdl-rank-{member.rank}")
             self._processes.append(process)
-            process.start()
+            try:
+                process.start()
+            except (AttributeError, pickle.PicklingError) as error:
+                raise ConfigError(
+                    f"Worker processes need metrics, losses and layers that can be pickled: {error}. Replace lambdas "
+                    'and local definitions with ones at the top level of a module, or use backend="threads".'
+                ) from error
 
     def running(self) -> bool:
         return True

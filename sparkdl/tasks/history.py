@@ -229,6 +229,11 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
             )
         return ()
 
+    def adapt_metric(self, metric: Metric) -> Metric:
+        if metric != self.primary_metric:
+            raise ConfigError(f"The task {self.name!r} has its own metrics; got {metric.name!r}. Omit metrics.")
+        return metric
+
     def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: Loss | None) -> tuple[Layer, Loss]:
         net = self.build_network(data)
         assert net is not None

@@ -24,6 +24,7 @@ from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
 from sparkdl.train.metrics.function import bind_functions, list_metrics
+from sparkdl.train.metrics.metric_set import explain_macro_averages
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
@@ -56,7 +57,9 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
 
 def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
     """Convert the `metrics` argument of `TrainedModel.evaluate` to the objects that suit the model's task."""
-    converted = (convert_argument_to_config(Metric, metric, "metrics") for metric in list_metrics(metrics))
+    converted = [convert_argument_to_config(Metric, metric, "metrics") for metric in list_metrics(metrics)]
+    for warning in explain_macro_averages(converted, scorer.model.loss, scorer.data.classes):
+        log.warning("%s", warning)
     return tuple(map(scorer._task.adapt_metric, converted))
 
 

@@ -6,11 +6,10 @@ import math
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
-from sparkdl._text import format_names
 from sparkdl.api.training.request import FitRequest
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec
-from sparkdl.train.metrics import F1, Precision, Recall
+from sparkdl.train.metrics.metric_set import explain_macro_averages
 from sparkdl.train.update import learning_rate_at
 
 MAX_FULL_LR = 7e-5  # scripts that tune all weights use up to 5e-5, and those with adapters at least 1e-4
@@ -27,15 +26,7 @@ def list_habit_warnings(request: FitRequest, fit_spec: FitSpec) -> Iterator[str]
             'which need at least ten times as much. Omit optimizer.lr, or for an encoder set model.tune = "full"'
         )
     yield from fit_spec.evaluation_metrics.list_warnings(fit_spec.info.spec.weight is not None)
-    metrics = fit_spec.metrics
-    has_two_classes = len(fit_spec.info.classes) == 2 or (metrics.loss.from_logits and metrics.loss.target == "values")
-    asked = request.settings.metrics
-    names = [kind().name for kind in (F1, Precision, Recall) if kind() in asked and kind("binary") not in asked]
-    if names and has_two_classes:
-        yield (
-            f"{format_names(names)}: this is the macro average of both classes, unlike scikit-learn's default. For the "
-            f"class {(fit_spec.info.classes or (0, 1))[-1]!r} alone, use {format_names([f'{n}_binary' for n in names])}"
-        )
+    yield from explain_macro_averages(request.settings.metrics, fit_spec.metrics.loss, fit_spec.info.classes)
 
 
 def _find_peak_adapter_rate(fit_spec: FitSpec) -> float:

@@ -34,6 +34,7 @@ from sparkdl.tasks.lifecycle import Network, quote_names
 from sparkdl.tasks.network_task import Defaults, NetworkTask
 from sparkdl.train import Metric, Training
 from sparkdl.train.metrics import MeanSquaredError
+from sparkdl.train.metrics.function import FunctionMetric
 
 MAX_DIM = 32
 MIN_BOUND = 6.0  # standard deviations
@@ -212,6 +213,8 @@ class DenoisingTask(NetworkTask):
 
     def adapt_metric(self, metric: Metric) -> Metric:
         known = {each.name: each for each in (self.primary_metric, *RANKINGS)}
+        if isinstance(metric, FunctionMetric):
+            raise ConfigError(f"The task {self.name!r} takes no function as a metric; got {metric.name}. Remove it.")
         if metric.name not in known:
             raise ConfigError(f'The task {self.name!r} takes no metric but "auc"; got {metric.name!r}. Remove it.')
         return known[metric.name]

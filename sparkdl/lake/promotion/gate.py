@@ -29,6 +29,7 @@ from sparkdl.lake.promotion.scores import MetricComparison, compute_metric_sums_
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
+from sparkdl.train.metrics.metric_set import explain_macro_averages
 
 MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
 MAX_LISTED = 3  # slices listed in a message
@@ -251,7 +252,8 @@ def compare_models(
     tables = [holdout] if older is None else [holdout, older]
     sums, compute_metric = sum_scores(models, metric, history, tables, describe_baseline(challenger), groups)
     evidence = collect_evidence(metric.name, sums, compute_metric, len(models), config.margin)
-    verdict = replace(evidence.verdict, unit=task.evaluation_unit)
+    notes = (f"{note}." for note in explain_macro_averages([config.metric], challenger.model.loss, challenger.classes))
+    verdict = replace(evidence.verdict, unit=task.evaluation_unit, warnings=(*evidence.verdict.warnings, *notes))
     if champion is not None:
         verdict = replace(verdict, contrast=task.measure_contrast(metric, partial(_compare_detectors, models, holdout)))
     return evidence._replace(verdict=verdict)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from sparkdl._text import MACRO_AVERAGES
-from sparkdl._typing import Array, Shape
+from sparkdl._text import MACRO_AVERAGES, format_names
+from sparkdl._typing import Array, Label, Shape
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import (
@@ -142,6 +142,16 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     return (Accuracy(),) if _predicts_probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
 
 
+def explain_macro_averages(metrics: Collection[object], loss: Loss, classes: Sequence[Label]) -> Iterator[str]:
+    """Yield a warning if the user's metrics include a macro average of two classes, but not its binary form."""
+    names = [kind().name for kind in (F1, Precision, Recall) if kind() in metrics and kind("binary") not in metrics]
+    if names and (len(classes) == 2 or (loss.from_logits and loss.target == "values")):
+        yield (
+            f"{format_names(names)}: this is the macro average of both classes, unlike scikit-learn's default. For the "
+            f"class {(classes or (0, 1))[-1]!r} alone, use {format_names([f'{name}_binary' for name in names])}"
+        )
+
+
 def find_metric_for_loss(loss: Loss) -> Metric | None:
     """Find the metric that applies a loss to the final predictions, after averaging over ensemble members.
 
@@ -169,8 +179,7 @@ class MetricSet:
         metrics: Metrics with distinct names.
         out_shape: Shape of the network's output for one row.
         targets: Names of the predicted values. If given, each is also scored alone, as "metric/target".
-        rows: The number of rows that all accumulators will see together. Metric functions need it, and are otherwise
-            left out.
+        rows: The total number of rows that all accumulators will see. If it is 0, metric functions are skipped.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.

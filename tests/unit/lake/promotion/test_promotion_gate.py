@@ -18,6 +18,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.promotion.gate import MetricComparison, PromotionVerdict, apply_promotion_rules, evaluate_candidate
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.train import METRICS, Training
+from sparkdl.train.metrics import F1
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -254,3 +255,11 @@ def test_detector_that_finds_more_wins_whatever_its_error():
     assert evaluate_candidate(good, poor, rows[600:], None, CONFIG).reasons == ()
     same = evaluate_candidate(good, good, rows[600:], None, CONFIG)
     assert (same.contrast, same.reasons) == (None, ())
+
+
+def test_a_macro_average_of_two_classes_gets_a_warning(values):
+    rows = values.set_column(1, "y", pc.greater(values["y"], 0))
+    model = linear(rows, [-1, 1, 0, 0])
+    for metric, count in ((F1(), 1), (F1("binary"), 0)):
+        verdict = evaluate_candidate(model, model, rows, None, PromotionRulesConfig(metric=metric))
+        assert sum("use f1_binary" in warning for warning in verdict.warnings) == count

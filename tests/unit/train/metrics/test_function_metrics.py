@@ -214,6 +214,33 @@ def test_mistakes_in_a_function_are_named(caplog):
         fit("high", 2, [sk.make_scorer(sk.f1_score)])
 
 
+def test_worker_processes_name_a_function_that_cannot_be_pickled():
+    with pytest.raises(ConfigError, match="Replace lambdas"):
+        fit("high", 2, [lambda y, _: len(y)], strategy="allreduce", workers=2, backend="processes")
+
+
+def test_functions_are_refused_where_they_cannot_be_computed():
+    def auc(y_true, y_score):
+        return 0.5
+
+    with pytest.raises(ConfigError, match="got <function"):
+        fit("high", 2, (), epochs=1).importance(VALID, metric=f1_loss)
+    rows = pd.DataFrame(
+        {"id": np.arange(90) % 3, "time": np.arange(90) // 3, "amount": AMOUNT, "item": np.arange(90) % 7}
+    )
+    for spec in (
+        sparkdl.DataSpec(["amount", "time"], task="anomaly"),
+        sparkdl.TimeSeries("id", "time", "amount", horizon=1),
+        sparkdl.Interactions("time", "item"),
+    ):
+        options = {"spec": spec, "epochs": 1, "workers": 1, "training": {"dashboard": False}}
+        with pytest.raises(ConfigError, match="metric"):
+            sparkdl.fit(rows, metrics=[auc], **options)
+        model = sparkdl.fit(rows, **options)
+        with pytest.raises(ConfigError, match="metric"):
+            model.evaluate(rows, metrics=[auc])
+
+
 def test_macro_averages_say_so(caplog):
     stream = io.StringIO()
     model = fit("answer", 2, ["f1", "recall"], callbacks=[sparkdl.Progress(stream)])
@@ -224,6 +251,9 @@ def test_macro_averages_say_so(caplog):
         assert "(macro)" in text
     expected = sk.f1_score(VALID.answer, model.predict_labels(VALID), pos_label="yes")
     assert model.evaluate(VALID, metrics=["f1_binary"])["f1_binary"] == pytest.approx(expected)
+    caplog.clear()
+    model.evaluate(VALID, metrics=["precision"])
+    assert "use precision_binary" in caplog.text
     caplog.clear()
     with caplog.at_level(logging.WARNING):
         fit("size", 3, ["f1"], epochs=1)
