@@ -117,6 +117,7 @@ class TrainedModel:
     verdict: Verdict | None = field(default=None, kw_only=True)
     settings: ResolvedSettings | None = field(default=None, kw_only=True)
     _module: Any = field(default=None, kw_only=True)  # the untrained PyTorch module, which is never saved or pickled
+    _loaded_module: Any = field(default=None, kw_only=True)  # likewise from `from_pretrained`; `fit` does not import it
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "data", set_encoder_precision(self.data, self.model.precision))
@@ -747,7 +748,7 @@ class TrainedModel:
             workers: Number of parallel workers. 0 uses all task slots or cores.
             label: The column of the labels, if it differs from that in training. For an anomaly detector or an
                 autoencoder, it marks known anomalies, for the metrics "auc" and "average_precision".
-            metrics: Names, objects or functions as for `fit`, to compute instead of the model's own metrics.
+            metrics: Metrics to compute instead of the model's own, given as names, objects or functions as in `fit`.
 
         Returns:
             Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
@@ -781,10 +782,7 @@ class TrainedModel:
         rows = task.open_frame(convert_frame(data, self.data.spec))
         scorer = Scorer(self.model, self.params, self.data)
         chosen = convert_metrics(scorer, metrics) or task.list_evaluation_metrics(self.metrics, self.data)
-        own = task.evaluate_frame(self._network, rows)
-        if own and metrics:
-            raise ConfigError(f"The task {task.name!r} is evaluated by its own metrics; got {metrics!r}. Omit metrics.")
-        return own or evaluate(scorer, rows, chosen, workers)
+        return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, chosen, workers)
 
     def _with_label(self, label: str) -> TrainedModel:
         """Return a copy that evaluates against another label column."""
@@ -808,6 +806,7 @@ class TrainedModel:
             data: Labelled rows, as for `evaluate`.
             metric: A metric, its name such as "mae", or a dict with "name" and its arguments. Defaults to log loss for
                 classification and mean squared error for regression, or to a quantile, Poisson or Tweedie loss.
+                A function is not accepted.
             repeats: Number of shuffles per column.
             rows: Approximate number of rows to sample.
             seed: Seed for the shuffles.
@@ -997,7 +996,7 @@ class TrainedModel:
             Linear(in_features=1, out_features=2, bias=True)
         """
         state = self.state_dict()
-        module = self._module if module is None else module
+        module = next((each for each in (module, self._module) if each is not None), self._loaded_module)
         if not is_torch_module(module):
             raise ConfigError(
                 f"A loaded model holds no PyTorch code, so to_torch needs an instance of the module; got {module!r}. "
@@ -1039,7 +1038,8 @@ class TrainedModel:
 
 def _drop_caches(state: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the cached objects, whose internals differ between releases, and the module, which needs PyTorch."""
-    return {name: value for name, value in state.items() if name not in ("_row_encoder", "_scorer", "_module")}
+    dropped = "_row_encoder", "_scorer", "_module", "_loaded_module"
+    return {name: value for name, value in state.items() if name not in dropped}
 
 
 def load(
@@ -1068,14 +1068,10 @@ def load(
         ('left', 'right')
     """
     if is_torch_module(path):
-        raise InvalidTypeError(
-            "load takes the folder of a saved model; got a module. Call sparkdl.from_pretrained(module)."
-        )
+        raise InvalidTypeError("load takes a saved model's folder; got a module. Call sparkdl.from_pretrained(module).")
     path = resolve_read_path(os.fspath(path))
     if is_onnx_file(path):
-        raise ModelFormatError(
-            f"load takes the folder of a saved model; got {path}. Call sparkdl.from_pretrained(path)."
-        )
+        raise ModelFormatError(f"load takes a saved model's folder; got {path}. Call sparkdl.from_pretrained(path).")
     state = load_model(resolve_filesystem(path), path, layers, losses)
     info = restore_encoders(parse_data_info(state.data, path), state.encoders)
     metrics = state.metrics

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from sparkdl.data import DataInfo, DataSpec, Preprocess
-from sparkdl.data.stats.input_profile import FAR_STD, InputProfile, Scales
+from sparkdl.data.stats.input_profile import FAR_STD, Scales
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.sources import Source
@@ -63,6 +63,9 @@ def standardize(info: DataInfo, model: Model, scales: Scales) -> DataInfo:
 
 def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:
     """Name the inputs that are far from unit scale, or return None if there are none."""
+    is_large = info.spec.image != "none" if info.profile is None else np.hypot(*info.profile.scales).max() > FAR_STD[1]
+    if is_large and info.spec.mean is not None and (warning := explain_unscaled_pixels(info.spec)):
+        return warning
     if scales is None or not len(far := scales.find_far_channels()):
         return None
     names = info.spec.features
@@ -78,18 +81,13 @@ def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:
     )
 
 
-def explain_unscaled_pixels(spec: DataSpec, profile: InputProfile | None = None) -> str | None:
-    """Return a warning if `mean` and `std` are for pixels from 0 to 1, but the inputs are not scaled to that range.
-
-    Without a `profile` of the inputs, only image files are known to range to 255.
-    """
-    if spec.scale != 1 or spec.mean is None or not all(0 < value <= 1 for value in (*spec.mean, *(spec.std or ()))):
-        return None
-    if spec.image == "none" if profile is None else np.hypot(*profile.scales).max() <= FAR_STD[1]:
+def explain_unscaled_pixels(spec: DataSpec) -> str | None:
+    """Return a warning for pixels from 0 to 255, unless the spec has a `scale`, or a `mean` and `std` of that range."""
+    if not is_omitted(spec.scale) or not all(0 <= value <= 1 for value in (*(spec.mean or ()), *(spec.std or ()))):
         return None
     return (
-        "data.mean and data.std suit values from 0 to 1, so the inputs stay far from unit scale. For pixels from 0 to "
-        "255, set data.scale = 1 / 255, as torchvision's ToTensor does"
+        "data.scale is not set, so the inputs stay far from unit scale. If the network or data.mean expects pixels "
+        "from 0 to 1, as after torchvision's ToTensor, set data.scale = 1 / 255. Otherwise set it to 1"
     )
 
 

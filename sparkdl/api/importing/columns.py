@@ -13,23 +13,30 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api.frames import convert_training_frame, is_instance
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
-from sparkdl.api.torch.modules import _check_feature, _check_preprocessing, _list_declared_shapes, _recognize_images
+from sparkdl.api.torch.modules import (
+    _check_feature,
+    _check_preprocessing,
+    _declare_inputs,
+    _list_declared_shapes,
+    _recognize_images,
+)
 from sparkdl.api.training.columns import Column, describe_columns
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.data import DataInfo, DataSpec, Number, PaddedTensor, Preprocess, TableEncoder
+from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.spec import decode_like_torchvision
 from sparkdl.data.stats.finalize import build_channel_normalizer
 from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.defaults.scaling import explain_unscaled_pixels
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, OperatorGraph
 from sparkdl.nn.operators.program import Argument
 
 log = logging.getLogger(__name__)
 
-LIST_LENGTH = 8  # with which a network is imported for lists of any length, if there are no example rows
-SHAPE_REMEDY = (
-    'Pass a few rows as example=..., or declare one row\'s shape, as in spec={"shape": (224, 224, 3)} for image files.'
-)
+LIST_LENGTH = 8  # the length at which lists of varying length are exported if there are no example rows
+SHAPE_REMEDY = 'Pass a few rows as example=..., or one row\'s shape, as in spec={"shape": (224, 224, 3)} for images.'
 
 
 class Network(NamedTuple):
@@ -91,8 +98,10 @@ def _assume_column(name: str, spec: DataSpec, guess: Argument) -> Column:
     return Column(name, element, guess.shape if shape is None else shape, pa.null())
 
 
-def describe_data(spec: DataSpec, in_shape: Sequence[int]) -> DataInfo:
-    """Return the description of features that `spec` has declared as the inputs of a network."""
+def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph) -> DataInfo:
+    """Return the description of features that are the inputs of `graph`."""
+    spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
+    spec = _declare_inputs(spec, features, graph, spec.dtype)
     if spec.columns:
         no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
         kinds: list[Any] = [spec.columns[name] for name in spec.features]
@@ -100,11 +109,12 @@ def describe_data(spec: DataSpec, in_shape: Sequence[int]) -> DataInfo:
         columns = map(TableColumn, spec.features, kinds, sources)
         encoder = TableEncoder(tuple(column.kind.fit(column, no_stats) for column in columns))
         return DataInfo(spec, encoder.shape, (), (), (), encoder)
-    shape = tuple(in_shape) or (1,)
+    shape = tuple(graph.in_shape) or (1,)
     if spec.image != "none":
         spec = decode_like_torchvision(spec)
-        if "scale" not in spec.to_dict() and max(spec.mean or (0,)) <= 1:
-            log.warning("pixels range from 0 to 255. For 0 to 1, as after ToTensor, set data.scale to 1/255, or else 1")
+    has_bytes = spec.mean is not None and unnest(get_logical_type(features[0].arrow_type))[1] == pa.uint8()
+    if (spec.image != "none" or has_bytes) and (warning := explain_unscaled_pixels(spec)):
+        log.warning("%s", warning)
     preprocess = Preprocess(spec.dtype, spec.scale)
     if spec.mean is not None and spec.std is not None:
         preprocess = build_channel_normalizer(spec, spec.mean, spec.std, shape)

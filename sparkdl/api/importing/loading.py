@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Literal
 
 from sparkdl._hints import LOADING_KEYWORDS, OTHER_WAY, explain_unsupported_keywords
 from sparkdl._typing import Label
+from sparkdl.api.inference.open_columns import OPEN
 from sparkdl.api.model import TrainedModel, is_onnx_file
 from sparkdl.api.training.presets import EXPORTERS, LOADERS
 from sparkdl.data import DataSpec
@@ -40,10 +42,10 @@ def from_pretrained(
     greedy answers; see `TrainedModel.with_generation`. A model without a head predicts embeddings. A row whose inputs
     are all null gets no prediction.
 
-    A module or an ONNX file predicts its plain outputs in evaluation mode, unless you pass `classes`. The module is not
-    modified, and scoring needs neither PyTorch nor ONNX. Lists of varying length, which only a module takes, are never
-    padded, so each row gets the outputs that it has alone. Images are resized and cropped exactly as by torchvision.
-    A LightningModule predicts with its `predict_step`, if it defines one.
+    A module or an ONNX file predicts its outputs in evaluation mode, or probabilities if you pass `classes`. The module
+    is not modified, and scoring needs neither PyTorch nor ONNX. A module also takes lists of varying length. They are
+    never padded, so a row's prediction does not depend on other rows. Images are resized and cropped exactly as by
+    torchvision. A LightningModule predicts with its `predict_step`, if it defines one.
 
     Args:
         name: A name on the Hugging Face Hub, a folder of transformers, a `torch.nn.Module` or an .onnx file. Folders
@@ -51,7 +53,7 @@ def from_pretrained(
         features: For a name, the column of texts, lists of words, chats or image files, or two columns of texts for a
             pair. By default, each call reads "text" (and "text_pair"), "image" or "prompt", or else the only suitable
             column. For a module or an ONNX file, the columns are bound to its inputs by name or in order, as in `fit`,
-            and a `DataSpec` stands for `spec`. They default to "features", or to the names of the file's inputs.
+            and default to "features" or to the names of the file's inputs. You can also pass `spec` in this position.
         label: The column that `evaluate` and further training read the labels from. Defaults to "label". For a
             language model it defaults to none, so that the chats hold their own answers.
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
@@ -61,21 +63,24 @@ def from_pretrained(
         spec: The preprocessing for a module or an ONNX file, as a `DataSpec` or a dict of its arguments, such as
             `shape`, `scale`, `mean` and `std`. Without `example`, a shape (height, width, channels) means image files.
             Images of other sizes need `resize` or `crop_fraction`.
-        example: A few rows, as a frame, a path, a dict of columns or an array, from which the features' shapes and
-            types are read. Without it, they follow from `spec`, the ONNX file, or the module's first layer if there is
-            one feature. Several features of a module are single numbers, or lists if one is called "input_ids".
-        classes: The labels of the outputs, which makes the model a classifier that predicts probabilities. Logits get
-            a softmax, and a single logit gets a sigmoid, which is the probability of the second of two classes. Outputs
-            that already are probabilities stay unchanged. Several sigmoid outputs, or `spec={"task": "multilabel"}`,
-            are independent tags. Outputs (classes, height, width) give masks, and need integers as classes.
-        from_logits: Whether the outputs for `classes` are logits or log-probabilities. By default they are, unless
-            the network ends in a sigmoid, or its outputs for random rows are probabilities that sum to 1.
+        example: A few rows, as a frame, a path, a dict of columns or an array, which give the features' shapes and
+            types. Without it, they are taken from `spec`, from the ONNX file, or from the first layer of a module with
+            one feature. If a module has several features, they are read as single numbers, or as lists if one of them
+            is called "input_ids".
+        classes: The class labels in the order of the outputs. The model then predicts labels and probabilities. Logits
+            get a softmax, and a single logit gets a sigmoid, which gives the probability of the second class. Outputs
+            that already are probabilities stay unchanged. With several sigmoid outputs, or with the task "multilabel"
+            in `spec`, the classes are independent tags. Outputs of the shape (classes, height, width), or of one
+            channel for two classes, give masks. Their classes must be integers.
+        from_logits: True if the outputs for `classes` are logits or log-probabilities, and False if they are
+            probabilities. By default, they are read as probabilities if the network ends in a sigmoid, or if its
+            outputs for random rows sum to 1.
         output: The name or the index of the output to predict, if there are several, as in a tuple or a dict. By
             default they are flattened and concatenated, with a warning.
 
     Returns:
-        The model. To train it further, pass it to `fit` as `weights`. If only the evaluation mode of a module can be
-            imported, as with auxiliary outputs, it also trains in that mode.
+        The model. To train it further, pass it to `fit` as `weights`. A module whose training mode cannot be imported,
+            such as one with auxiliary outputs, is then trained in evaluation mode.
 
     Raises:
         ConfigError: If the model is unknown or cannot be imported, or the other arguments do not suit it.
@@ -90,7 +95,8 @@ def from_pretrained(
     with suppress(ImportError):  # a scoring service may lack PySpark
         EXPORTERS["pipelines"]()
     if isinstance(features, DataSpec) and spec is None:
-        features, spec = None, features
+        spec = features
+        features = None
     path = os.fspath(name) if isinstance(name, str | os.PathLike) else ""
     if not (path or is_torch_module(name) or name == "") or (path.endswith(WEIGHT_FILES) and os.path.isfile(path)):
         raise ConfigError(
@@ -108,5 +114,5 @@ def from_pretrained(
         return import_model(path or name, features, label, **for_networks)
     if unused := [key for key, value in for_networks.items() if value is not None]:
         raise ConfigError(f"{unused[0]} needs a PyTorch module or an ONNX file; got {path!r}. Omit it.")
-    model: TrainedModel = LOADERS["transformers"](path, features, label=label, **for_names)
-    return model
+    model: TrainedModel = LOADERS["transformers"](path, features, label, **for_names)
+    return model if features else replace(model, data=replace(model.data, detected={OPEN: True}))

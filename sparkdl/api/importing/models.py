@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Any
 
@@ -13,15 +13,15 @@ from sparkdl._typing import Label
 from sparkdl.api.autoconfig.short_form import _merge_keywords
 from sparkdl.api.importing.columns import describe_data
 from sparkdl.api.importing.onnx_files import import_onnx_model, read_onnx_file
-from sparkdl.api.importing.outputs import describe_classes, describe_values
+from sparkdl.api.importing.outputs import describe_outputs
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.torch.modules import _declare_inputs
 from sparkdl.api.training.request import resolve_spec
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Model
 from sparkdl.nn.onnx.editing import list_inputs
-from sparkdl.tasks.registry import attach_task, choose_task
+from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.tasks.registry import attach_task, choose_task, rules_out_classes
 
 
 def import_model(
@@ -36,36 +36,34 @@ def import_model(
     output: str | int | None,
 ) -> TrainedModel:
     """Import a module or the path of an ONNX file. The other arguments are those of `from_pretrained`."""
+    if isinstance(classes, str | Mapping | Set):
+        raise ConfigError(f"classes must list the labels in the order of the outputs; got a {type(classes).__name__}.")
     if isinstance(source, str):
         source = read_onnx_file(source)
-        names = list(list_inputs(source))
         import_network: Callable[..., Any] = import_onnx_model
     else:
-        from sparkdl.api.torch.scoring import import_trained_module
-
-        names = ["features"]
-        import_network = import_trained_module
-    given = _complete_spec(spec, features, label, names)
+        from sparkdl.api.torch.scoring import import_trained_module as import_network
+    given = _complete_spec(spec, features, label, ["features"] if is_torch_module(source) else [*list_inputs(source)])
     classes = given.tags if classes is None else [x.item() if isinstance(x, np.generic) else x for x in classes]
-    if not classes and (from_logits is not None or given.task_name or given.declares_classification):
-        raise ConfigError("from_logits and data.task need the labels of the outputs; got none. Pass classes=[...].")
+    if not classes and from_logits is not None:
+        raise ConfigError("from_logits needs the labels of the outputs; got none. Pass classes=[...].")
     try:
         network, described, columns = import_network(source, given, example, output)
     except DataError:
         raise
     except ValueError as error:
         raise ConfigError(f"{error}\n{OTHER_WAY}") from error
-    described = replace(described, standardize_target=False, arguments={})  # the network has bound the columns
-    info = describe_data(_declare_inputs(described, columns, network.graph, described.dtype), network.graph.in_shape)
-    net, loss, info = (
-        describe_classes(network, info, classes, from_logits) if classes else describe_values(network, info)
-    )
+    info = describe_data(described, columns, network.graph)
+    net, loss, info = describe_outputs(network, info, classes, from_logits)
     task = choose_task(info.spec, loss)
+    is_named = given.task_name or given.declares_classification or rules_out_classes(given)
+    if is_named and (named := given.task_name or ("multilabel" if given.tags else given.task)) != task.name:
+        raise ConfigError(f"The outputs and classes= imply the task {task.name!r}; got {named!r}. Correct one of them.")
     loss, info = task.adapt_loss(loss, net, replace(info, spec=attach_task(info.spec, task)))
     model = Model(net, loss, info.shape)
     params = model.init(np.random.default_rng(0), info.spec.dtype)  # which gives the imported weights
     metrics = task.choose_metrics_for_data(info) or task.choose_metrics(loss)
-    return TrainedModel(model.without_initial_values(), params, info, metrics, _module=network.module)
+    return TrainedModel(model.without_initial_values(), params, info, metrics, _loaded_module=network.module)
 
 
 def _complete_spec(spec: Any, features: Any, label: str | None, default_features: Sequence[str]) -> DataSpec:

@@ -39,17 +39,17 @@ def import_onnx_model(
     if output is not None:
         keep_output(proto, output)
     declared = list_inputs(proto)
-    owners = _bind_inputs(spec, declared)
+    groups = _bind_inputs(spec, declared)
+    owners = {columns[0]: name for name, columns in groups.items() if len(columns) == 1}
     guesses = {column: Argument(name, declared[name]) for column, name in owners.items() if all(declared[name])}
     if spec.image != "none" and spec.shape is None and guesses:
         (shape,) = declared.values()
         spec = replace(spec, shape=shape if shape[-1] in (1, 3, 4) else (*shape[1:], shape[0]))
     spec, features = describe_features(spec, example, guesses)
-    if any(
-        len(set(column.lengths)) > 1 or isinstance(spec.columns.get(column.name), PaddedTensor) for column in features
-    ):
+    is_padded = any(isinstance(kind, PaddedTensor) for kind in spec.columns.values())
+    if is_padded or any(len(set(column.lengths)) > 1 for column in features):
         raise ConfigError("An ONNX file takes lists of one length; got several. Pad them, or pass the PyTorch module.")
-    shapes = {name: declared[name] for name in _order_inputs(spec, declared)}
+    shapes = {name: declared[name] for name in groups}
     is_transposed = spec.image != "none" and not _suits(features[0].shape, next(iter(shapes.values())))
     for column in features:
         if (name := owners.get(column.name)) and not all(shapes[name]):
@@ -69,28 +69,16 @@ def import_onnx_model(
     return Network(net, graph, sample, split_final_activation(net)[1] == Sigmoid()), spec, features
 
 
-def _group_features(spec: DataSpec) -> dict[str, tuple[str, ...]]:
-    """Return the groups of `spec.arguments` and the other features by name, in the order of the features."""
+def _bind_inputs(spec: DataSpec, declared: Mapping[str, Shape]) -> dict[str, tuple[str, ...]]:
+    """Return the columns of each input, in the order of the features. They are empty if only their sizes can tell."""
     owners = {column: name for name, columns in spec.arguments.items() for column in columns}
-    names = (owners.get(column, column) for column in spec.features)
-    return {name: spec.arguments.get(name, (name,)) for name in names}
-
-
-def _order_inputs(spec: DataSpec, declared: Mapping[str, Shape]) -> list[str]:
-    """Order the inputs like the features that have their names. Without such names, they keep their order."""
-    names = list(_group_features(spec))
-    if set(names) == set(declared):
-        return names
+    names = [owners.get(column, column) for column in spec.features]
+    groups = {name: spec.arguments.get(name, (name,)) for name in names}
+    if groups.keys() == declared.keys():
+        return groups
     if spec.arguments or any(name in declared and name != own for name, own in zip(names, declared, strict=False)):
         raise ConfigError(f"The features must have the names or the order of the inputs {list(declared)}; got {names}.")
-    return list(declared)
-
-
-def _bind_inputs(spec: DataSpec, declared: Mapping[str, Shape]) -> dict[str, str]:
-    """Return the input of each column that fills a whole one."""
-    groups = _group_features(spec).values()
-    pairs = zip(groups, _order_inputs(spec, declared), strict=True) if len(groups) == len(declared) else ()
-    return {columns[0]: name for columns, name in pairs if len(columns) == 1}
+    return {own: groups[names[i]] if len(names) == len(declared) else () for i, own in enumerate(declared)}
 
 
 def _suits(shape: Shape, declared: Shape) -> bool:

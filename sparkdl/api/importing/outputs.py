@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Label
+from sparkdl._typing import Label, Shape
 from sparkdl.api.importing.columns import Network
 from sparkdl.data import DataInfo, LabelMap
 from sparkdl.data.spec import SEGMENTATION
 from sparkdl.errors import ConfigError
-from sparkdl.nn import MSE, BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, SoftmaxCrossEntropy
+from sparkdl.nn import MSE, BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.operators.program import Argument, Step
 from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.tasks.registry import rules_out_classes
@@ -23,52 +23,50 @@ log = logging.getLogger(__name__)
 OUTPUT_REMEDY = "Select one by its name or its index, as in output=0"
 
 
-def describe_values(network: Network, info: DataInfo) -> tuple[Layer, Loss, DataInfo]:
-    """Return the layers, the loss and the data description with which the outputs are the predictions."""
-    if (count := len(network.graph.outputs)) > 1:
-        log.warning("the network has %d outputs, which are flattened and concatenated. %s", count, OUTPUT_REMEDY)
-    shape = network.net.out_shape(info.shape)
-    spec = replace(info.spec, task="regression")
-    return network.net, MSE(), replace(info, spec=spec, target_shape=() if shape == (1,) else shape)
-
-
-def describe_classes(
+def describe_outputs(
     network: Network, info: DataInfo, classes: Sequence[Label], from_logits: bool | None
 ) -> tuple[Layer, Loss, DataInfo]:
-    """Return the layers, the loss and the data description with which the predictions are probabilities of `classes`.
+    """Return the layers, the loss and the data description that predict `classes`, or else the plain outputs.
 
     Raises:
         ConfigError: If the outputs do not suit the classes.
     """
     count = len(classes)
     shape = network.net.out_shape(info.shape)
-    if len(network.graph.outputs) > 1:
-        raise ConfigError(f"classes needs one output; the network has {len(network.graph.outputs)}. {OUTPUT_REMEDY}.")
-    is_binary = shape == (1,) and count == 2
-    has_pixels = len(shape) == 3 and count in shape[::2] and all(type(label) is int for label in classes)
-    if not (is_binary or has_pixels or shape == (count,)) or network.graph.has_varying_outputs:
+    if (outputs := len(network.graph.outputs)) > 1:
+        if classes:
+            raise ConfigError(f"classes needs one output; the network has {outputs}. {OUTPUT_REMEDY}.")
+        log.warning("the network has %d outputs, which are flattened and concatenated. %s", outputs, OUTPUT_REMEDY)
+    if not classes:
+        spec = replace(info.spec, task="regression")
+        return network.net, MSE(), replace(info, spec=spec, target_shape=() if shape == (1,) else shape)
+    has_pixels = len(shape) == 3 and count > 1 and all(type(label) is int for label in classes)
+    is_binary = count == 2 and (shape == (1,) or (has_pixels and shape[0] == 1))
+    has_channels = has_pixels and count in shape[::2] and not network.ends_in_sigmoid
+    if not (is_binary or has_channels or shape == (count,)) or network.graph.has_varying_outputs:
         raise ConfigError(
-            "classes needs one output per class, one output for two classes, or outputs (classes, height, width) with "
-            f"integers as classes; got {count} classes for the shape {shape}. Omit classes to get the plain outputs."
+            "classes needs one output per class, or one output for two classes. Masks also need integer classes that "
+            f"exclude each other. Got {count} classes for the shape {shape}. Omit classes to get the plain outputs."
         )
-    has_tags = shape == (count,) and (count == 1 or network.ends_in_sigmoid or rules_out_classes(info.spec))
-    axis = 1 if shape[0] == count else -1
     net, activation = split_final_activation(network.net)
+    are_independent = count == 1 or network.ends_in_sigmoid or rules_out_classes(info.spec)
+    has_tags = shape == (count,) and are_independent and not isinstance(activation, Softmax)
+    axis = 1 if is_binary or shape[0] == count else -1
     are_probabilities = _has_probabilities(network, axis, from_logits) and activation is None
     loss: Loss = BinaryCrossEntropy() if has_tags else SoftmaxCrossEntropy()
     if are_probabilities or is_binary:
-        loss = _build_log_loss(1 if is_binary else count, has_tags, are_probabilities)
+        loss = _build_log_loss(shape if is_binary else (count,), has_tags, are_probabilities)
     if has_tags:
         spec = replace(info.spec, tags=tuple(classes), task=None, target="values")  # type: ignore[arg-type]
         return net, loss, replace(info, spec=spec, target_shape=shape)
-    spec = replace(info.spec, task=SEGMENTATION if has_pixels else None, target="classes")
+    spec = replace(info.spec, tags=(), task=SEGMENTATION if has_pixels else None, target="classes")
     target_shape = shape[1:] if axis == 1 else shape[:-1]
     return net, loss, replace(info, spec=spec, labels=LabelMap(tuple(classes)), target_shape=target_shape)
 
 
 def _has_probabilities(network: Network, axis: int, from_logits: bool | None) -> bool:
     """Return whether the outputs are known or declared to be probabilities. Warn if they only look like them."""
-    y = network.sample.reshape(len(network.sample), *network.sample.shape[1:] or (1,))
+    y = network.sample if network.sample.ndim > 1 else network.sample[:, None]
     is_in_range = bool(((y >= 0) & (y <= 1)).all())
     is_known = network.ends_in_sigmoid or (is_in_range and np.allclose(y.sum(axis=axis), 1, atol=1e-4))
     if from_logits and is_known:
@@ -81,21 +79,21 @@ def _has_probabilities(network: Network, axis: int, from_logits: bool | None) ->
     return is_known or from_logits is False
 
 
-def _build_log_loss(width: int, has_tags: bool, are_probabilities: bool) -> GraphLoss:
-    """Build the cross-entropy of `width` probabilities, or of one logit for two classes."""
-    has_index = width > 1 and not has_tags
+def _build_log_loss(shape: Shape, has_tags: bool, are_probabilities: bool) -> GraphLoss:
+    """Build the cross-entropy of probabilities (K,), or for two classes of one score (1,) or channel (1, H, W)."""
+    has_index = shape[0] > 1 and not has_tags
     steps = [Step("p", "clamp", ("%z", 0.0, 1.0)) if are_probabilities else Step("p", "sigmoid", ("%z",))]
     if has_index:
         steps += [Step("chosen", "gather", ("%p", 1, "%y")), Step("one", "ones_like", ("%chosen", None))]
     steps += [
         Step("terms", "binary_cross_entropy", (*(("%chosen", "%one") if has_index else ("%p", "%y")), None, 0)),
-        Step("loss", "mean", ("%terms", (1,), False)),
+        Step("loss", "mean", ("%terms", tuple(range(1, len(shape) + 1)), False)),
         Step("weight", "ones_like", ("%loss", None)),
     ]
-    inputs = [Argument("z", (width,)), Argument("y", (1,), "int64") if has_index else Argument("y", (width,))]
+    inputs = [Argument("z", shape), Argument("y", (1,), "int64") if has_index else Argument("y", shape)]
     return GraphLoss(
         OperatorGraph(inputs, [Argument("loss", ()), Argument("weight", ())], (), steps),
-        (width,) if has_tags else (),
+        shape if has_tags else shape[1:],
         target="values" if has_tags else "classes",
         link="identity" if are_probabilities else "sigmoid",
         from_logits=True,

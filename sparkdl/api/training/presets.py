@@ -67,7 +67,7 @@ RECIPES = LazyRegistry[Callable[..., Preset]](
     }
 )
 BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
-LOADERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.hub_models:from_pretrained"})
+LOADERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.hub_models:load_finished_model"})
 EXPORTERS = LazyRegistry[Callable[..., Any]](
     {
         "transformers": "sparkdl.apps.text.hub_exports:save_pretrained",

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 import numpy as np
 
 from sparkdl import nn
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.features import is_pair_model
-from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, OPEN, PAIR
+from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
@@ -41,23 +40,10 @@ from sparkdl.tasks.registry import attach_task, choose_task
 PRETRAINING = re.compile(r"(Model|ForMaskedLM|ForPreTraining)$")  # the classes without the head of a task
 
 
-def from_pretrained(
-    name: str | os.PathLike[str],
-    features: str | Sequence[str] | None = None,
-    *,
-    label: str | None = None,
-    revision: str = "",
-    max_length: int = 0,
-    prompt_format: Literal["text", "chat"] | None = None,
-) -> TrainedModel:
-    """Load a model of transformers by its name or its folder. `sparkdl.from_pretrained` describes the arguments."""
-    model = _load_finished_model(os.fspath(name), features, label, revision, max_length, prompt_format)
-    return model if features else replace(model, data=replace(model.data, detected={OPEN: True}))
-
-
-def _load_finished_model(
+def load_finished_model(
     name: str, features: Any, label: str | None, revision: str, max_length: int, prompt_format: str | None
 ) -> TrainedModel:
+    """Load a model of transformers by its name or its folder. `from_pretrained` describes the arguments."""
     config = read_model_config(name, revision)
     modality = get_family(config).modality
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION

@@ -1,4 +1,4 @@
-"""A trained module that is imported to score rows: its likely inputs, its evaluation mode, and the check of both."""
+"""Preparing a trained module for an import that scores rows, and verifying the predictions of that import."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 
 log = logging.getLogger(__name__)
 
-LENGTH = 8  # of the lists with which a module is exported without example rows
 ROWS = 3
 
 
@@ -37,16 +36,13 @@ def guess_input(module: Any) -> Argument | None:
     """Describe the input that a module's first layer with weights takes, or return None if its size is open."""
     first = next((part for part in module.modules() if list(part.parameters(recurse=False))), None)
     if isinstance(first, torch.nn.Embedding | torch.nn.EmbeddingBag) or hasattr(module, "get_input_embeddings"):
-        return Argument("", (LENGTH,), "int64", varying_axis=0)
+        return Argument("", (1,), "int64", varying_axis=0)
     if isinstance(first, torch.nn.RNNBase):
-        return Argument("", (LENGTH, first.input_size), varying_axis=0)
+        return Argument("", (1, first.input_size), varying_axis=0)
     if isinstance(first, torch.nn.Linear):
         return Argument("", (first.in_features,))
-    return (
-        Argument("", tuple(first.weight.shape))
-        if isinstance(first, torch.nn.BatchNorm1d | torch.nn.LayerNorm)
-        else None
-    )
+    is_normalization = isinstance(first, torch.nn.BatchNorm1d | torch.nn.LayerNorm)
+    return Argument("", tuple(first.weight.shape)) if first is not None and is_normalization else None
 
 
 def follow_predict_step(module: Any, spec: Any) -> Any:
@@ -128,8 +124,8 @@ def verify_predictions(imported: ImportedModule) -> Array:
         without_first = list(run_module(source, state, others).values())
     if any(y.ndim and measure_error(z, y[1:]) > tolerance for z, y in zip(without_first, expected, strict=True)):
         log.warning(
-            "the outputs of %s for a row are random, or depend on the other rows of its batch, so they will vary with "
-            "the partitions. Recurrent and attention layers need batch_first=True",
+            "the outputs of %s for a row are random or depend on the other rows of its batch, so the predictions will "
+            "vary with the partitioning. Check that recurrent and attention layers have batch_first=True",
             title,
         )
     if not graph._is_random_in_evaluation:

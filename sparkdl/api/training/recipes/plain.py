@@ -145,9 +145,7 @@ def _scale_inputs(choice: Choice, origin: Origin, constraints: Constraints, is_f
         info = replace(info, preprocess=replace(origin.scaling, dtype=info.spec.dtype))
     elif scales is not None and is_new and scaling.is_worth_scaling(scales, constraints):
         info = scaling.standardize(info, fit_spec.model, scales)
-    elif warning := scaling.explain_unscaled_pixels(info.spec, info.profile) or scaling.explain_far_inputs(
-        info, scales
-    ):
+    elif warning := scaling.explain_far_inputs(info, scales):
         choice = choice._replace(warnings=[warning])
     decisions = [*choice.decisions, Decision(scaling.SOURCE, {"data.standardize": info.has_default_scaling or None})]
     return choice._replace(fit_spec=replace(fit_spec, info=replace(info, profile=None)), decisions=decisions)

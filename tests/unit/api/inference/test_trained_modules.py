@@ -2,6 +2,7 @@
 
 import io
 import logging
+import sys
 
 import numpy as np
 import pandas as pd
@@ -16,6 +17,7 @@ from sparkdl.data.row_cost import estimate_row_cost
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, SparkdlError
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
+from sparkdl.tracking.mlflow_model import package_model
 
 torch = pytest.importorskip("torch")
 onnx = pytest.importorskip("onnx")
@@ -31,6 +33,7 @@ X = np.random.default_rng(0).normal(size=(12, 4)).astype(np.float32)
 VECTORS = pd.DataFrame({"x": list(X)})
 NUMBERS = pd.DataFrame(X, columns=list("abcd"))
 IDS = [[3, 1, 4, 1, 5], [9], [2, 6], [5, 3, 5, 8, 9], [7, 9]]
+UNCHANGED = {"epochs": 1, "lr": 1e-9, "workers": 1, "training": {"dashboard": False}}
 IMAGENET = {"scale": 1 / 255, "mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
 
 
@@ -177,10 +180,10 @@ def test_photos_are_resized_and_cropped_as_by_torchvision(tmp_path, caplog):
         assert_close(sparkdl.load(tmp_path / str(i)).predict({"photo": files}), run(module, pixels))
     assert not list_warnings(caplog)
     rows = pd.DataFrame({"photo": files, "label": [[0.0, 1.0, 2.0]] * 4})
-    tuned = sparkdl.fit(rows, weights=tmp_path / "0", epochs=1, lr=1e-9, workers=1, training={"dashboard": False})
+    tuned = sparkdl.fit(rows, weights=tmp_path / "0", **UNCHANGED)
     assert_close(tuned.predict(rows), run(module, pixels))
     unscaled = sparkdl.from_pretrained(path, "photo", spec={"image": "encoded"})
-    assert "1/255" in list_warnings(caplog)
+    assert "data.scale = 1 / 255" in list_warnings(caplog)
     with pytest.raises(DataError, match="resize"):
         unscaled.predict({"photo": files})
 
@@ -193,6 +196,44 @@ def test_outputs_per_pixel_become_masks():
     model = sparkdl.from_pretrained(module, "photo", spec={"shape": (5, 6, 3), "scale": 1 / 255}, classes=range(4))
     np.testing.assert_array_equal(model.predict_labels(rows), masks)
     assert model.evaluate(rows, workers=1)["accuracy"] == 1
+
+
+@pytest.mark.parametrize(("has_sigmoid", "is_onnx"), [(False, False), (True, False), (True, True)])
+def test_one_channel_becomes_masks_of_two_classes(has_sigmoid, is_onnx, tmp_path):
+    module = nn.Sequential(nn.Conv2d(3, 1, 1, bias=False), nn.Sigmoid() if has_sigmoid else nn.Identity())
+    module[0].weight.data[:] = torch.tensor([3.0, -2.0, -1.1])[:, None, None]
+    pixels = np.random.default_rng(0).integers(0, 256, (2, 5, 6, 3))
+    x = np.float32(np.moveaxis(pixels, 3, 1) / 255)
+    p = torch.tensor(run(module[0], x))[:, 0].sigmoid().numpy()
+    rows = pd.DataFrame({"photo": map(encode, pixels), "label": map(encode, 255 * (p > 0.5))})
+    source = export(module, tmp_path / "net.onnx", x) if is_onnx else module
+    spec = {"shape": (5, 6, 3), "scale": 1 / 255}
+    sparkdl.from_pretrained(source, "photo", spec=spec, classes=[0, 255]).save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    assert_close(model.predict(rows), np.stack([1 - p, p], axis=3))
+    np.testing.assert_array_equal(model.predict_labels(rows), 255 * (p > 0.5))
+    scores = model.evaluate(rows, workers=1)
+    assert scores["mean_iou"] == 1
+    assert scores["loss"] == pytest.approx(-np.log(np.maximum(p, 1 - p)).mean(), abs=1e-5)
+    assert_close(sparkdl.fit(rows, weights=model, **UNCHANGED).predict(rows), model.predict(rows))
+
+
+def test_bytes_with_a_mean_for_the_unit_range_cause_a_warning(caplog):
+    spec = {"mean": [0.13], "std": [0.31]}
+    sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec, example=X)
+    sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec | {"scale": 1}, example=np.ones((2, 4), np.uint8))
+    assert not list_warnings(caplog)
+    sparkdl.from_pretrained(nn.Linear(4, 1), spec=spec, example=np.ones((2, 4), np.uint8))
+    assert "data.scale = 1 / 255" in list_warnings(caplog)
+
+
+def test_a_final_activation_of_an_onnx_file_is_never_replaced(tmp_path):
+    softmax = export(Function(lambda z: z.softmax(1)), tmp_path / "softmax.onnx", X)
+    with pytest.raises(ConfigError, match="'classification'; got 'multilabel'"):
+        sparkdl.from_pretrained(softmax, classes=["p", "q", "r"], spec={"task": "multilabel"})
+    sigmoids = export(nn.Sigmoid(), tmp_path / "sigmoids.onnx", X.reshape(2, 2, 3, 4))
+    with pytest.raises(ConfigError, match="exclude each other"):
+        sparkdl.from_pretrained(sigmoids, classes=[0, 1])
 
 
 @pytest.mark.parametrize("is_onnx", [False, True])
@@ -224,10 +265,17 @@ def test_classes_give_probabilities_with_exactly_one_activation(outputs, ending,
     assert scores["accuracy"] == pytest.approx(np.mean(table.argmax(1) == 1))
 
 
-@pytest.mark.parametrize(("ending", "spec"), [(torch.sigmoid, None), (torch.clone, {"task": "multilabel"})])
-def test_independent_outputs_are_tags(ending, spec):
+@pytest.mark.parametrize(
+    ("ending", "options"),
+    [
+        (torch.sigmoid, {"classes": ["p", "q", "r"]}),
+        (torch.clone, {"classes": ["p", "q", "r"], "spec": {"task": "multilabel"}}),
+        (torch.clone, {"spec": {"tags": ["p", "q", "r"]}}),
+    ],
+)
+def test_independent_outputs_are_tags(ending, options):
     module = Function(ending)
-    model = sparkdl.from_pretrained(module, "x", classes=["p", "q", "r"], spec=spec)
+    model = sparkdl.from_pretrained(module, "x", **options)
     expected = torch.tensor(run(module.linear, X)).sigmoid().numpy()
     assert_close(model.predict(VECTORS), expected)
     tags = [np.array(["p", "q", "r"])[row > 0.5].tolist() for row in expected]
@@ -268,7 +316,7 @@ def test_what_only_training_does_is_no_obstacle():
     assert_close(model.predict(X), run(module.linear, X))
 
 
-def test_a_lightning_module_predicts_with_its_predict_step_or_else_forward():
+def test_a_lightning_module_predicts_with_its_predict_step_or_else_forward(caplog):
     lightning = pytest.importorskip("lightning")
 
     class Plain(lightning.LightningModule):
@@ -280,6 +328,9 @@ def test_a_lightning_module_predicts_with_its_predict_step_or_else_forward():
             return self.linear(x)
 
     class Stepped(Plain):
+        def training_step(self, batch, batch_idx):
+            return self(batch[0]).sum()
+
         def predict_step(self, batch, batch_idx):
             x, _ = batch
             return {"double": 2 * self(x), "class": self(x).argmax(1)}
@@ -290,6 +341,9 @@ def test_a_lightning_module_predicts_with_its_predict_step_or_else_forward():
     model = sparkdl.from_pretrained(stepped, list("abcd"), output="double")
     assert_close(model.predict(NUMBERS), 2 * run(stepped, X))
     assert type(model.to_torch()) is Stepped
+    assert "training_step" not in list_warnings(caplog)
+    sparkdl.fit(NUMBERS.assign(label=list(X[:, :3])), weights=model, **UNCHANGED)
+    assert "without training_step" in list_warnings(caplog)
 
 
 def test_a_transformers_module_reads_ids_of_any_length():
@@ -346,6 +400,16 @@ def test_the_model_is_quantized_and_trained_further(is_onnx, tmp_path):
         assert_close(run(tuned.to_torch(), X), tuned.predict(NUMBERS))
 
 
+def test_a_second_fine_tuning_keeps_the_bound_columns():
+    module = Ratings()
+    rows = NUMBERS.assign(id=np.arange(12) % 10, label=["x", "y"] * 6)
+    tuned = model = sparkdl.from_pretrained(module, {"numbers": ["a", "b"], "user": "id"}, classes=["y", "x"])
+    for _ in range(2):
+        tuned = sparkdl.fit(rows, weights=tuned, **UNCHANGED)
+    assert_close(tuned.predict(rows), model.predict(rows))
+    assert type(tuned.to_torch()) is Ratings
+
+
 def test_a_frozen_module_is_quantized_too():
     assert sparkdl.from_pretrained(nn.Linear(64, 64).requires_grad_(False)).quantized().model.constants
 
@@ -366,6 +430,17 @@ def test_a_server_scores_lists_of_any_length():
     loaded.warm_up()
     expected = np.concatenate([run(module, [ids]) for ids in IDS])
     assert_close(loaded.predict(Query([{"ids": ids} for ids in IDS], {})), expected)
+
+
+@pytest.mark.filterwarnings("ignore")  # MLflow's own warnings
+def test_mlflow_scores_lists_without_requiring_pytorch(tmp_path, monkeypatch):
+    pyfunc = pytest.importorskip("mlflow.pyfunc")
+    monkeypatch.setattr(sys, "path", [*sys.path])  # MLflow prepends the model's code folder
+    module = Reader()
+    folder = package_model(sparkdl.from_pretrained(module, "ids"), tmp_path)
+    expected = np.concatenate([run(module, [ids]) for ids in IDS])
+    assert_close(pyfunc.load_model(str(folder)).predict(pd.DataFrame({"ids": IDS})), expected)
+    assert "torch" not in (folder / "requirements.txt").read_text()
 
 
 def test_a_stopped_predict_job_on_an_onnx_file_continues(tmp_path, monkeypatch):
@@ -406,6 +481,11 @@ def test_refusals_name_the_cause_and_the_remedy(tmp_path):
         (linear, {"spec": {"standardize": True}}, "data.mean"),
         (linear, {"classes": ["a", "b"]}, r"2 classes for the shape \(3,\)"),
         (linear, {"from_logits": True}, "classes="),
+        (linear, {"classes": {"b": 1, "a": 0, "c": 2}}, "order of the outputs; got a dict"),
+        (linear, {"classes": [0, 1, 2], "spec": {"task": "regression"}}, "got 'regression'"),
+        (linear, {"classes": [0, 1, 2], "spec": {"task": "anomaly"}}, "got 'anomaly'"),
+        (linear, {"spec": {"task": "classification"}}, "classes=.*got 'classification'"),
+        (nn.Conv2d(3, 1, 1), {"classes": [1], "spec": {"shape": (2, 2, 3)}}, "1 classes"),
         (linear, {"max_length": 8}, "max_length"),
         ("some/name", {"classes": ["a", "b"]}, "classes needs"),
     ]:
