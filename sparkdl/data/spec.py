@@ -375,15 +375,7 @@ class DataSpec:
 
     @property
     def declares_classification(self) -> bool:
-        """Whether the user has named the task "classification", which is also the default."""
-        return self.task == "classification" and not isinstance(self.task, _InferredTaskName)
-
-    @property
-    def names_classification(self) -> bool:
-        """Whether the constructor got the task "classification". A stored spec does not record that.
-
-        :meta private:
-        """
+        """Whether the user has named the task "classification", the default. A stored spec does not record that."""
         return self.task == "classification" and isinstance(self.task, _NamedTaskName)
 
     @property

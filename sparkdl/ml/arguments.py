@@ -105,7 +105,8 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     loss = values.get("loss")
     if is_foreign_loss(loss):
         declared = spec if default_loss is None else replace(spec, target="values")
-        loss = import_network_and_loss(df, declared, FitSettings(network, loss), None).settings.loss
+        settings = FitSettings(network, loss, metrics=["accuracy"] if default_loss is None else ())
+        loss = import_network_and_loss(df, declared, settings, None).settings.loss
     loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}) or spec.task_name is not None)
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     rules = {name: values.get(name) for name in ("optimizer", "schedule")}

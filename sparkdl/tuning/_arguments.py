@@ -9,12 +9,14 @@ from dataclasses import replace
 from typing import Any, cast
 
 from sparkdl._typing import Label
+from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.api.training.dataset import adapt_to_columns, apply_version
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import resolve_loss
 from sparkdl.backends import LocalBackend
 from sparkdl.config import ModelConfig, TuneConfig
+from sparkdl.config.settings import get_revision
 from sparkdl.defaults.version_choice import apply_search_version
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
@@ -23,6 +25,7 @@ from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
 from sparkdl.tuning._modules import ModuleCache
+from sparkdl.tuning.journal import read_search_settings
 from sparkdl.tuning.settings import TrialSettings
 
 log = logging.getLogger(__name__)
@@ -47,7 +50,8 @@ def resolve_search(
         settings = replace(settings, model=ModelConfig(network))  # the searched keys are those of the task's network
     # A builder function may lack defaults for the searched arguments.
     first = settings.with_overrides({key: keys[key].get_grid_values(2)[0] for key in keys if key.startswith("model.")})
-    modules = ModuleCache()
+    saved = read_search_settings(resolve_filesystem(tune.folder), tune.folder) if tune.folder else {}
+    modules = ModuleCache(is_released=get_revision(saved) < 5)
     request = resolve_arguments(
         data,
         settings.data,

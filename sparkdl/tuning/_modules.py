@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from sparkdl._typing import Label
@@ -16,7 +17,8 @@ from sparkdl.data import DataSpec
 class ModuleCache:
     """Imports each distinct module once, with the arguments of the first call. `torch.export` is not thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_released: bool = False) -> None:
+        self._import = partial(import_network_and_loss, is_released=is_released)
         self._arguments: tuple[Any, DataSpec, Sequence[Label] | None, Any] | None = None
         self._imported: dict[str, Adapted] = {}
         self._lock = threading.Lock()
@@ -35,5 +37,5 @@ class ModuleCache:
         key = f"{settings.net!r} {settings.training.seed}"
         with self._lock:
             if key not in self._imported:
-                self._imported[key] = import_network_and_loss(data, spec, replace(settings, loss=loss), classes)
+                self._imported[key] = self._import(data, spec, replace(settings, loss=loss), classes)
             return self._imported[key]

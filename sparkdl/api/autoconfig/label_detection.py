@@ -92,8 +92,7 @@ def add_detected_task(
     data: Any, spec: DataSpec, loss: Any, network: str | None, plan: CheckpointPlan | None
 ) -> DataSpec:
     """Add the task that the short form of `fit` would detect to a spec with one explicit feature."""
-    given = Selection(spec.features, network=network, has_row_labels=spec.declares_classification)
-    given = given.keep_to_version(spec)
+    given = Selection(spec.features, network=network).keep_to_version(spec)
     is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
     # The outputs of the user's own network decide its task.
     if not (is_open and network and data is not None and request_tags(spec, given) and takes_classes(loss)):
@@ -236,7 +235,8 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
         has_files = is_binary_type(kind) or is_file_struct_type(kind)
         # A function receives nested lists as they are, and so does a module that computes its own loss.
         takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
-        takes_lists |= loss is None and is_lightning_module(net) and _holds_tensors(kind)
+        if is_lightning_module(net) and unnest(kind)[0] > 1:
+            takes_lists = takes_lists or (loss is None and not _holds_integer_matrix(data, spec))
         if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
             spec = replace(spec, task=SEGMENTATION)
         elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
@@ -282,10 +282,14 @@ def _may_be_module(net: Any) -> bool:
     return net is not None and not isinstance(net, Layer) and name_network(net) is None
 
 
-def _holds_tensors(label: pa.DataType) -> bool:
-    """Return whether nested lists are no masks (H, W) of integers."""
-    depth, element = unnest(label)
-    return depth != 2 or pa.types.is_floating(element)
+def _holds_integer_matrix(data: Any, spec: DataSpec) -> bool:
+    """Return whether the first label can be a mask (H, W), which may be stored as floats or with a channel axis."""
+    row = _open_source(data, None, spec, info=None, labels=None, preprocess=None).read_first_row([spec.label_name])
+    try:
+        label = np.array(row.get(spec.label_name), float)
+    except ValueError:  # the lists differ in length, or hold text
+        return False
+    return (label.ndim == 2 or label.squeeze().ndim == 2) and not (label % 1 > 0).any()
 
 
 def _find_type(data: Any, name: str) -> pa.DataType:

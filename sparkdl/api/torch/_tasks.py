@@ -12,18 +12,18 @@ from sparkdl.api.training.columns import Column, scales_arrays
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import LABEL_PADDING
-from sparkdl.nn import MAE, MSE, BinaryCrossEntropy, GraphLoss, Loss, OperatorGraph, SoftmaxCrossEntropy
+from sparkdl.nn import GraphLoss, Loss, OperatorGraph
 from sparkdl.nn.losses.graph_probing import prefers_true_class, takes_binary_logits
-from sparkdl.tasks.registry import REGRESSION, choose_task, rules_out_classes, takes_classes
+from sparkdl.tasks.registry import MULTILABEL, REGRESSION, choose_task, rules_out_classes
 
 log = logging.getLogger(__name__)
 
 
-def declares_classes(spec: DataSpec, labels: Sequence[Column], classes: object, metrics: Sequence[Any]) -> bool:
-    """Return whether the task, the classes, the type of the labels or a metric asks for a classifier."""
-    has_names = classes is not None or any(label.element == "string" for label in labels)
-    has_metric = any(metric.target == "classes" for metric in metrics)
-    return spec.names_classification or rules_out_classes(spec) or has_names or has_metric
+def needs_probabilities(spec: DataSpec, labels: Sequence[Column], metrics: Sequence[Any]) -> bool:
+    """Return whether a fit has string labels, tags or a metric of classes, none of which work with raw outputs."""
+    has_names = any(label.element == "string" for label in labels)
+    has_tags = bool(spec.tags) or spec.task_name == MULTILABEL.name
+    return has_names or has_tags or any(metric.target == "classes" for metric in metrics)
 
 
 def keep_function_task(
@@ -40,54 +40,42 @@ def keep_function_task(
 
 
 def describe_step_loss(
-    loss: GraphLoss,
-    spec: DataSpec,
-    labels: Sequence[Column],
-    imported: Any,
-    step: Any,
-    settings: Any,
-    is_declared: bool,
+    loss: GraphLoss, spec: DataSpec, labels: Sequence[Column], imported: Any, step: Any, settings: Any
 ) -> Loss:
-    """Give the loss of a `TrainingStep` its task, or replace it with an equal built-in one, which takes sample weights.
+    """Give the loss of a `TrainingStep` its task.
 
     Raises:
         ConfigError: If the step does not allow what the `FitSettings` or the spec ask for.
     """
-    from sparkdl.nn.torch.losses import computes_same_loss, wrap_own_loss
-
-    prediction = imported.graph.outputs[0]
-    is_alike = math.prod(prediction.shape) == math.prod(loss.target_shape) and not loss.pads_targets
+    shape = imported.graph.outputs[0].shape
+    is_alike = math.prod(shape) == math.prod(loss.target_shape) and not loss.pads_targets
     if spec.label is None and (scales_arrays(spec) or spec.image != "none"):
         if is_alike and step.predictor == "forward" and spec.image == "none":
             raise ConfigError("Its reconstructions would be in scaled units. Scale the features inside the module.")
         is_alike = False
     described: Loss = replace(loss, comparable=is_alike and (step.reads_labels or spec.label is None))
     is_regression = is_alike and settings.loss is REGRESSION.default_loss
+    is_needed = needs_probabilities(spec, labels, settings.metrics)
     if labels[0].is_mask or (step.reads_labels and not is_regression):
-        described = _keep_task(described, spec, labels, imported, is_declared or None)
-    if labels[0].element == "string" and not described.from_logits:
-        raise ConfigError(f"String labels need a loss of classes; got another for the shape {prediction.shape}.")
-    if settings.metrics and not described.comparable:
-        raise ConfigError(f"The metrics need predictions of the labels; got the shape {prediction.shape} per row.")
-    if spec.weight is None:
-        return described
-    if takes_classes(described) and wrap_own_loss(imported.own_loss, allows_classes=True) is None:
-        return SoftmaxCrossEntropy()
-    return next((each for each in (MSE(), MAE(), BinaryCrossEntropy()) if computes_same_loss(loss, each)), described)
+        described = _keep_task(described, spec, labels, imported, is_needed or spec.declares_classification or None)
+    if (is_needed and not described.from_logits) or (settings.metrics and not described.comparable):
+        raise ConfigError(f"Its predictions, of shape {shape} per row, do not suit the labels or metrics.")
+    return described
 
 
 def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: Any, is_declared: bool | None) -> Loss:
-    """Return a loss that predicts probabilities, if it is one for classes, for labels of 0 and 1, or for masks.
+    """Make a loss predict probabilities if it takes classes, labels of 0 and 1, or masks.
 
     Args:
         loss: The conversion of the user's function, or the loss that a module computes itself.
         spec: The columns.
         labels: The label columns.
         imported: The `ImportedModule`.
-        is_declared: Whether the user has asked for a classifier. If False, only warn. If None, the loss decides.
+        is_declared: Whether the user has asked for probabilities. If None, the loss decides. If False, a loss of
+            labels of 0 and 1 only causes a warning, because a program may apply its own sigmoid to the predictions.
 
     Raises:
-        ConfigError: If the labels are masks, and the loss is none for them.
+        ConfigError: If the labels are masks, and the loss does not take masks.
     """
     if not isinstance(loss, GraphLoss) or imported.graph.has_varying_outputs:
         return loss
@@ -102,7 +90,7 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
     if imported.own_loss is not None and count == 1 < size and len(shape) == 1 and prefers_true_class(loss, size):
         loss = replace(loss, target="classes", link="softmax", from_logits=True, comparable=True)
     if loss.target == "classes":
-        return replace(loss, link="identity") if activation == "softmax" and is_declared is not False else loss
+        return replace(loss, link="identity") if activation == "softmax" else loss
     if size != count:
         return loss
     has_bits = all(label.element != "float" for label in labels)
@@ -111,8 +99,10 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
     if not (takes_probabilities or takes_binary_logits(loss)):
         return loss
     if is_declared is False and not loss.from_logits:
-        task = "classification" if size == 1 else "multilabel"
-        log.warning('the loss suits labels of 0 and 1. For probabilities, labels and accuracy, set task="%s"', task)
+        log.warning(
+            "the loss takes labels of 0 and 1, but the model will predict its raw outputs. For probabilities and "
+            'labels, pass a metric of classes, as in metrics=["accuracy"]'
+        )
         return loss
     has_classes = is_declared and size == 1 and not rules_out_classes(spec)
     link: Any = "identity" if activation == "sigmoid" else "sigmoid"

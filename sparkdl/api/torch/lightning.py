@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.torch.schedulers import DeferredSchedule, convert_scheduler, is_torch_scheduler, record_schedule
 from sparkdl.api.training.settings import FitSettings
@@ -18,7 +16,9 @@ from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import ConstantRate, Schedule
-from sparkdl.optim.groups import GroupedOptimizer, GroupPlateau, RecordedSchedule
+from sparkdl.optim.groups import GroupedOptimizer, GroupPlateau
+from sparkdl.strategies import Strategy, check_compatibility
+from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec
 
 log = logging.getLogger(__name__)
@@ -31,8 +31,8 @@ HOOKS = re.compile(
 METRIC_NAMES = {"acc": "accuracy", "iou": "mean_iou", "miou": "mean_iou", "jaccard": "mean_iou", "auroc": "auc"}
 
 
-def follow_lightning(imported: Any, settings: FitSettings) -> tuple[FitSettings, list[str]]:
-    """Fill in what `configure_optimizers` returns, and warn once of all that an `ImportedModule` does without.
+def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -> tuple[FitSettings, list[str]]:
+    """Fill in what `configure_optimizers` returns, and warn once about the parts that an `ImportedModule` leaves out.
 
     Returns:
         The settings, and patterns of the parameters that the module's optimizer leaves out.
@@ -44,7 +44,7 @@ def follow_lightning(imported: Any, settings: FitSettings) -> tuple[FitSettings,
     frozen: list[str] = []
     if "configure_optimizers" in methods and (isinstance(settings.optimizer, Mapping | None) or not settings.schedule):
         try:
-            settings, frozen = _follow_optimizer(module, settings, unused)
+            settings, frozen = _follow_optimizer(module, settings, strategy, unused)
         except Exception as error:  # the user's code may raise anything
             unused.append(f"configure_optimizers ({error})")
     if unused and not imported.is_announced:
@@ -55,15 +55,11 @@ def follow_lightning(imported: Any, settings: FitSettings) -> tuple[FitSettings,
 
 def _configure(module: Any, *length: int) -> tuple[Any, list[dict[str, Any]]]:
     """Return the optimizer and the options of each scheduler, for a fit of some epochs and updates per epoch."""
-    from sparkdl.nn.torch.isolation import LOCK, Snapshot
+    from sparkdl.nn.torch.isolation import isolate
     from sparkdl.nn.torch.lightning.trainer import create_view
 
-    with LOCK:
-        snapshot = Snapshot(module)
-        try:
-            result = create_view(module, *length).configure_optimizers()
-        finally:
-            snapshot.restore()
+    with isolate(module):
+        result = create_view(module, *length).configure_optimizers()
     entries = _to_list(result)
     if len(entries) == 2 and isinstance(entries[0], list | tuple):
         entries = [{"optimizer": optimizer, "lr_scheduler": entries[1]} for optimizer in entries[0]]
@@ -79,30 +75,31 @@ def _to_list(value: Any) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple) else [value]
 
 
-def _follow_optimizer(module: Any, settings: FitSettings, unused: list[str]) -> tuple[FitSettings, list[str]]:
-    """Use the module's optimizer and scheduler where the settings name none. Append what is left to `unused`."""
+def _follow_optimizer(
+    module: Any, settings: FitSettings, strategy: Strategy, unused: list[str]
+) -> tuple[FitSettings, list[str]]:
+    """Use the module's optimizer, and its scheduler unless the settings have one. Append what is left to `unused`."""
     if not getattr(module, "automatic_optimization", True):
-        raise ConfigError("it serves manual optimization")
+        raise ConfigError("the module uses manual optimization")
+    if get_traits(strategy).is_full_batch:
+        raise ConfigError(f"{type(strategy).__name__} takes no optimizer")
     source, schedulers = _configure(module)
-    # `lr` then means the peak of a one-cycle schedule, and not its start.
-    rates = [float(group.get("max_lr", group.pop("initial_lr", group["lr"]))) for group in source.param_groups]
-    frozen = []
-    keys = settings.optimizer
-    if isinstance(keys, Mapping | None):
-        for group, rate in zip(source.param_groups, rates, strict=True):
-            group["lr"] = rate
-        converted = convert_torch_optimization(module, {"optimizer": source, "training": settings.training})
-        optimizer = _override(converted["optimizer"], dict(keys or {}))
-        settings = replace(settings, optimizer=optimizer, training=converted["training"])
-        frozen = converted["freeze"]
-    if settings.schedule or not schedulers:
-        return settings, frozen
-    try:
-        schedule = _defer_scheduler(module, max(rates), unused, owns_optimizer=isinstance(keys, Mapping | None))
-    except ConfigError as error:
-        unused.append(f"its scheduler ({error})")
-        return settings, frozen
-    return replace(settings, schedule=schedule), frozen
+    if not isinstance(settings.optimizer, Mapping | None):
+        if schedulers and not settings.schedule:
+            unused.append("its scheduler (it belongs to the optimizer that the argument of fit replaces)")
+        return settings, []
+    for group in source.param_groups:  # `lr` then means the peak of a one-cycle schedule, and not its start
+        group["lr"] = float(group.get("max_lr", group.pop("initial_lr", group["lr"])))
+    converted = convert_torch_optimization(module, {"optimizer": source, "training": settings.training})
+    optimizer = _override(converted["optimizer"], dict(settings.optimizer or {}))
+    check_compatibility(strategy, converted["training"], optimizer=optimizer)
+    settings = replace(settings, optimizer=optimizer, training=converted["training"])
+    if schedulers and not settings.schedule:
+        try:
+            settings = replace(settings, schedule=_defer_scheduler(module, converted["optimizer"].lr, unused))
+        except ConfigError as error:
+            unused.append(f"its scheduler ({error})")
+    return settings, converted["freeze"]
 
 
 def _override(optimizer: Any, keys: dict[str, Any]) -> Any:
@@ -113,7 +110,7 @@ def _override(optimizer: Any, keys: dict[str, Any]) -> Any:
     return apply_overrides("optimizer", optimizer, keys)
 
 
-def _defer_scheduler(module: Any, base_lr: float, unused: list[str], *, owns_optimizer: bool) -> Schedule:
+def _defer_scheduler(module: Any, base_lr: float, unused: list[str]) -> Schedule:
     """Return a schedule that calls `configure_optimizers` again when the length of the fit is known."""
 
     def convert(*length: int) -> tuple[Any, dict[str, Any]]:
@@ -128,13 +125,11 @@ def _defer_scheduler(module: Any, base_lr: float, unused: list[str], *, owns_opt
         try:
             schedule, options = convert(fit_spec.training.epochs, fit_spec.steps_per_epoch)
             if isinstance(schedule, GroupPlateau):
-                schedule = _find_monitored_metric(schedule, fit_spec)
-            else:
-                schedule = record_schedule(replace(fit_spec, schedule=schedule), options["frequency"]).schedule
+                return _find_monitored_metric(schedule, fit_spec)
+            return record_schedule(replace(fit_spec, schedule=schedule), options["frequency"]).schedule
         except Exception as error:  # the user's code may raise anything
             log.warning("%s trains without its scheduler: %s", type(module).__name__, error)
             return ConstantRate()
-        return schedule if owns_optimizer else _keep_largest_rate(schedule, fit_spec.optimizer)
 
     assumed, options = convert()
     if isinstance(assumed, GroupPlateau) and (options["interval"], options["frequency"]) != ("epoch", 1):
@@ -152,11 +147,3 @@ def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec) -> GroupPl
         found = prefix + (name or "loss")
         log.warning("the fit has no metric %r, so ReduceLROnPlateau monitors %r", schedule.monitor, found)
     return replace(schedule, monitor=prefix + (name or "loss"), mode=schedule.mode if name else "min")
-
-
-def _keep_largest_rate(schedule: Any, optimizer: Any) -> Schedule:
-    """Apply the course of the largest learning rate to all groups of another optimizer."""
-    count = len(optimizer.groups) if isinstance(optimizer, GroupedOptimizer) else 1
-    if isinstance(schedule, GroupPlateau):
-        return replace(schedule, lrs=(1.0,) * count, min_lrs=(max(schedule.min_lrs),) * count)
-    return RecordedSchedule(schedule.interval, {"lr": np.tile(schedule.table["lr"].max(1, keepdims=True), count)})

@@ -20,7 +20,7 @@ from sparkdl.api.autoconfig.label_detection import resolve_mask_loss
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import _open_source
 from sparkdl.api.torch._labels import follow_label_names
-from sparkdl.api.torch._tasks import declares_classes, describe_step_loss, keep_function_task
+from sparkdl.api.torch._tasks import describe_step_loss, keep_function_task, needs_probabilities
 from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss, resolve_position_loss, takes_whole_masks
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
@@ -34,6 +34,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
+from sparkdl.nn.losses.function import FunctionLoss
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module, list_overrides
 from sparkdl.nn.transforms.channel_order import takes_channels_first
@@ -48,7 +49,7 @@ LIBRARIES = ("torch.", "sparkdl.")  # whose losses imply their task
 
 
 class Adapted(NamedTuple):
-    """The arguments of a fit after the import, and the `ImportedModule` if the network is a PyTorch module."""
+    """The arguments of a fit that the import adapts, and the `ImportedModule` if the network is a PyTorch module."""
 
     spec: DataSpec
     settings: FitSettings
@@ -57,12 +58,19 @@ class Adapted(NamedTuple):
 
 
 def import_network_and_loss(
-    data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None, *, is_released: bool = False
+    data: Any,
+    spec: DataSpec,
+    settings: FitSettings,
+    classes: Sequence[Label] | None,
+    *,
+    is_released: bool = False,
+    step_failure: Exception | None = None,
 ) -> Adapted:
     """Replace a PyTorch module with its graph, and a PyTorch loss or a function with a `Loss`.
 
     `is_released` says that the fit resumes a run of 0.8.0 or earlier, in which a `LightningModule` is a plain module
-    and a function for labels of 0 and 1 predicts its outputs.
+    and a loss function decides alone what the model predicts. `step_failure` is the error of an earlier attempt with
+    the module's `training_step`, which is then left out.
 
     Raises:
         ConfigError: If the network, the loss and the columns do not suit each other.
@@ -77,32 +85,38 @@ def import_network_and_loss(
         _reject_module_options(spec, graph)
         settings = replace(settings, loss=resolve_mask_loss(spec, settings.loss))
     if is_lightning_module(module) and not is_released:
-        return _adapt_to_lightning(data, spec, settings, classes, module)
+        return _adapt_to_lightning(data, Adapted(spec, settings, classes), module, step_failure)
     if module is not None or graph is not None:
-        return _adapt_to_graph(data, spec, settings, classes, module, graph, keeps_task=not is_released)
+        return _adapt_to_graph(data, Adapted(spec, settings, classes), module, graph, keeps_task=not is_released)
     if is_foreign_loss(settings.loss):
         labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})
-        settings = replace(settings, loss=convert_loss(settings.loss, spec, labels, classes))
+        loss = convert_loss(settings.loss, spec, labels, classes)
+        gives_values = isinstance(loss, FunctionLoss) and not (takes_classes(loss) or loss.from_logits)
+        if gives_values and needs_probabilities(spec, (), settings.metrics):
+            raise ConfigError(
+                "The loss function of a classifier must take class indices; got one that does not. If it takes one "
+                'logit per label of 0 or 1, set data.task to "multilabel".'
+            )
+        settings = replace(settings, loss=loss)
     return Adapted(spec, settings, classes)
 
 
-def _adapt_to_lightning(
-    data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None, module: Any
-) -> Adapted:
-    """Import `training_step` as the loss. If the user has passed a loss, or the import fails, import `forward`."""
+def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any, failure: Exception | None) -> Adapted:
+    """Import `training_step` as the loss. If the user has passed a loss, or the step fails, import `forward`."""
     from sparkdl.nn.torch.lightning.training import TrainingStep
 
+    spec, settings = arguments[:2]
     methods = list_overrides(module)
     unused = ["predict_step"] if "predict_step" in methods else []
-    failure: Exception | None = None
     is_default = settings.loss is choose_task(spec, None).default_loss or is_fallback_loss(settings.loss)
-    takes_step = "training_step" in methods and (settings.loss is None or is_default)
-    if takes_step and not getattr(module, "automatic_optimization", True):
-        failure = ConfigError("It uses manual optimization.")
-    elif takes_step:
+    if "training_step" in methods and (settings.loss is None or is_default) and failure is None:
         step = TrainingStep(module, spec)
         try:
-            adapted = _adapt_to_graph(data, spec, settings, classes, step.module, None, step=step)
+            if not getattr(module, "automatic_optimization", True):
+                raise ConfigError("It uses manual optimization.")
+            if spec.weight is not None:
+                raise ConfigError("It returns a mean, to which data.weight cannot apply. Pass a loss to fit.")
+            adapted = _adapt_to_graph(data, arguments, step.module, None, step=step)
         except ValueError as error:
             failure = step.error or error
         else:
@@ -110,11 +124,9 @@ def _adapt_to_lightning(
             return adapted
     name = type(module).__name__
     if failure is None and "forward" not in methods:
-        raise ConfigError(
-            f"{name} has no forward method, whose outputs the loss would get. Define it, or pass no loss."
-        )
+        raise ConfigError(f"A loss takes the outputs of forward, but {name} lacks it. Define forward, or pass no loss.")
     try:
-        adapted = _adapt_to_graph(data, spec, settings, classes, module, None)
+        adapted = _adapt_to_graph(data, arguments, module, None)
     except ValueError as error:
         if failure is None or isinstance(error, DataError) or str(error) == str(failure):
             raise
@@ -178,22 +190,15 @@ def _reject_module_options(spec: DataSpec, graph: OperatorGraph | None) -> None:
 
 
 def _adapt_to_graph(
-    data: Any,
-    spec: DataSpec,
-    settings: FitSettings,
-    classes: Sequence[Label] | None,
-    module: Any,
-    graph: OperatorGraph | None,
-    *,
-    step: Any = None,
-    keeps_task: bool = True,
+    data: Any, arguments: Adapted, module: Any, graph: OperatorGraph | None, step: Any = None, keeps_task: bool = True
 ) -> Adapted:
     """Match the columns and the loss to `graph`. Without a graph, import `module` for these columns first.
 
     `step` is the `TrainingStep` that `module` runs, if any. Without `keeps_task`, an imported loss is left as it is.
     """
-    if graph is None and data is not None:
-        spec = _recognize_images(data, spec)
+    spec, settings, classes, _ = arguments
+    if data is not None and get_import_record(settings.net) is None:
+        spec = _recognize_images(data, spec, graph)
     features, labels = _describe_features_and_labels(data, spec)
     is_mask = any(label.is_mask for label in labels)
     is_function = callable(settings.loss) and not getattr(settings.loss, "__module__", "").startswith(LIBRARIES)
@@ -218,10 +223,10 @@ def _adapt_to_graph(
     if is_foreign_loss(given):
         are_padded = graph.has_varying_outputs and len(labels) == 1 and has_positions(labels[0], features)
         loss = convert_loss(given, spec, labels, classes, graph, imported and imported.outputs, are_padded)
-    is_declared = declares_classes(spec, labels, classes, settings.metrics)
     if step is not None:
-        loss = describe_step_loss(loss, spec, labels, imported, step, settings, is_declared)
+        loss = describe_step_loss(loss, spec, labels, imported, step, settings)
     elif imported is not None and is_foreign_loss(given) and keeps_task:
+        is_declared = needs_probabilities(spec, labels, settings.metrics)
         loss = keep_function_task(given, loss, spec, labels, imported, is_declared)
     loss = resolve_loss(spec, loss)
     _check_loss(loss, spec, graph)
@@ -254,15 +259,16 @@ def _adapt_to_graph(
     return Adapted(spec, replace(settings, net=net, loss=loss, metrics=metrics), classes, imported)
 
 
-def _recognize_images(data: Any, spec: DataSpec) -> DataSpec:
-    """Return the spec with the options that a single feature column of image files needs."""
-    if (expected := expect_image_files(spec)) is spec:
+def _recognize_images(data: Any, spec: DataSpec, graph: OperatorGraph | None) -> DataSpec:
+    """Return the spec with the options that a single feature column of image files needs. A graph fixes their size."""
+    if (expected := expect_image_files(spec)) is spec or (graph is not None and len(graph.in_shape) != 3):
         return spec
+    sized = spec if graph is None else replace(spec, shape=spec.shape or graph.in_shape)
     examples = choose_task(spec, None).make_examples(data, spec)
     source = _open_source(examples, None, expected, info=None, labels=None, preprocess=None)
     for field in source.get_fields(spec.features):
-        spec = IMAGE_RULES["files"](spec, source, get_logical_type(field.type), None, MAX_IMAGE_SIDE)
-    return spec
+        sized = IMAGE_RULES["files"](sized, source, get_logical_type(field.type), None, MAX_IMAGE_SIDE)
+    return spec if sized.image == "none" else sized
 
 
 def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Column], list[Column]]:
@@ -303,7 +309,7 @@ def _complete_import(
 
 
 def _check_default_loss(graph: OperatorGraph) -> None:
-    if _count_outputs(graph) == 1 or len(graph.outputs) > 1:
+    if math.prod(graph.out_shape(graph.in_shape)) == 1 or len(graph.outputs) > 1:
         raise ConfigError(
             f"The default loss needs one score per class, but the outputs have the shapes "
             f'{[y.shape for y in graph.outputs]} per row. Name a loss, such as "binary_cross_entropy" or "mse".'
@@ -313,10 +319,6 @@ def _check_default_loss(graph: OperatorGraph) -> None:
 def _count_channels(graph: OperatorGraph) -> int:
     shape = graph.out_shape(graph.in_shape)
     return shape[0 if takes_channels_first(graph, shape) else -1]
-
-
-def _count_outputs(graph: OperatorGraph) -> int:
-    return math.prod(graph.out_shape(graph.in_shape))
 
 
 def _check_loss(loss: Loss | None, spec: DataSpec, graph: OperatorGraph) -> None:

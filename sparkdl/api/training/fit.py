@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -23,7 +24,6 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.api.training.base_models import identify_base_model
-from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.display import FitProgressDisplay, title_network
 from sparkdl.api.training.execution import Outcome, train
 from sparkdl.api.training.finishing import awaits_refit
@@ -35,11 +35,11 @@ from sparkdl.api.training.keywords import (
     merge_training,
 )
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
-from sparkdl.api.training.plan import plan_training
+from sparkdl.api.training.plan import read_and_plan
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recording import record_call
 from sparkdl.api.training.refit import refit_on_all_rows
-from sparkdl.api.training.request import resolve_arguments, to_checkpoint_plan
+from sparkdl.api.training.request import FitRequest, resolve_arguments, to_checkpoint_plan
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import (
     Build,
@@ -57,6 +57,7 @@ from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
+from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks.history_spec import HistorySpec
@@ -175,12 +176,13 @@ def fit(
         training: Epochs, batch size and other hyperparameters. The fit chooses those that you omit.
         strategy: How training is distributed. Defaults to `Auto`.
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
-            A function `f(y_true, y_pred)` gets all validation rows after each epoch, or all training rows if there are
-            none. It gets labels, or probabilities if its second parameter's name contains "prob" or "score": (N,) for
-            the greater of two labels or for `pos_label`, and otherwise (N, K) in sorted order. Tags are a matrix of 0
-            and 1, and pixels and words count as rows. Rows of weight 0 are left out, and a parameter `sample_weight`
-            gets the other weights. One result per row is averaged. Beyond 2 million rows, or 6 million true values,
-            predictions and weights together, the function is left out with a warning.
+            A function `f(y_true, y_pred)` is called after each epoch with all validation rows, or with all training
+            rows if there are none. A classifier passes labels, or probabilities if the name of the second parameter
+            contains "prob" or "score". For two classes, these are the probabilities (N,) of `pos_label` or else of the
+            greater label. For more classes, they are (N, K), sorted by label. Tags are a matrix of 0 and 1, and each
+            pixel or word is a row. Rows of weight 0 are left out, and a parameter `sample_weight` receives the other
+            weights. If the function returns one value per row, the values are averaged. It is skipped with a warning
+            above 2 million rows, or above 6 million numbers in the true values, predictions and weights together.
         callbacks: Callbacks, which run on the driver.
         checkpoints: A checkpoint folder or a `CheckpointPlan`. Repeating the call resumes from that folder.
         weights: A model to fine-tune, or its folder. Its classes and feature scaling are kept, and the output layer
@@ -238,6 +240,12 @@ def fit(
     converted = convert_torch_optimization(call.net, given)
     rules = converted["optimizer"], converted["schedule"]
     training = resolve_training_options(converted["training"], effort)
+    loaded = weights._loaded_module if isinstance(weights, TrainedModel) and net is None else None
+    if is_lightning_module(loaded) and "training_step" in list_overrides(loaded):
+        log.warning(
+            "a model from from_pretrained is trained without training_step and configure_optimizers. To use them, pass "
+            "the LightningModule as the network instead"
+        )
     model = run_fit(
         call.data,
         call.spec,
@@ -257,9 +265,7 @@ def fit(
         workers=workers,
         backend=backend,
     )
-    if isinstance(weights, TrainedModel) and call.net is weights.model.net:  # the graph of a module from elsewhere
-        return replace(model, _module=weights._module)
-    return model
+    return model if loaded is None else replace(model, _loaded_module=loaded)
 
 
 def run_fit(
@@ -296,15 +302,19 @@ def run_fit(
         if on_start is not None:
             on_start(fit_spec)
 
+    def resolve(**others: Any) -> FitRequest:
+        shown = replace(settings, callbacks=display.callbacks)
+        resolved = resolve_arguments(data, spec, shown, valid=valid, **options, **others)
+        return replace(resolved, hints=hints, decisions=[*earlier, *resolved.decisions])
+
     with warn_of_earlier_result(), supervise(data) as stop:
         options["knows_task"] = bool(hints.profiles)
-        request = resolve_arguments(data, spec, replace(settings, callbacks=display.callbacks), valid=valid, **options)
-        request = replace(request, hints=hints, decisions=[*earlier, *request.decisions])
+        request = resolve()
         warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display, warn_once():
             Callbacks(display.callbacks).start_phase("reading the data")
-            with read_data(request) as dataset:
-                plan = plan_training(request, dataset)
+            with ExitStack() as resources:
+                request, dataset, plan = read_and_plan(request, resolve, resources)
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 display.show_plan(plan, request.recipe, dataset)

@@ -17,7 +17,7 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import FunctionLoss, GraphLoss, Joint, Loss, OperatorGraph, SoftmaxCrossEntropy
-from sparkdl.nn.losses.probing import ROWS, draw_outputs, takes_class_indices
+from sparkdl.nn.losses.probing import ROWS, Targets, draw_outputs, takes_class_indices
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.tasks.registry import choose_task, rules_out_classes
 
@@ -64,13 +64,12 @@ def convert_loss(
         shape = None  # a class, or tags for all outputs
     if are_padded:
         shape = graph.out_shape(graph.in_shape)[:1]
-    axes = [y.varying_axis for y in graph.outputs]
-    shapes = [y.shape for y in graph.outputs]
     if labels[0].is_mask:
-        from sparkdl.nn.torch.losses import Targets, import_loss
+        from sparkdl.nn.torch.losses import import_loss
 
         return import_loss(loss, outputs, Targets(shape, are_masks=True))
-    return _convert_for_outputs(loss, shapes, outputs, shape, are_classes, are_binary, are_padded, axes)
+    targets = Targets(shape, are_classes, are_binary, are_padded, [y.varying_axis for y in graph.outputs])
+    return _convert_for_outputs(loss, [y.shape for y in graph.outputs], outputs, targets)
 
 
 def resolve_position_loss(spec: DataSpec, loss: Any) -> Loss:
@@ -114,8 +113,8 @@ def convert_pixel_loss(loss: Any) -> Loss:
         return _find_equal_loss(loss) or FunctionLoss.from_function(loss, target="classes")
     except ConfigError:
         raise ConfigError(
-            f"Segmentation takes CrossEntropyLoss, a loss from sparkdl.nn or a NumPy function; got {loss!r}. For "
-            "another PyTorch loss, the network must be a PyTorch module."
+            f"Segmentation takes CrossEntropyLoss, a loss from sparkdl.nn or a NumPy function; got {loss!r}. Write it "
+            "with NumPy, for the logits (pixels, classes) and the classes (pixels,), or train a PyTorch module."
         ) from None
 
 
@@ -123,8 +122,7 @@ def _are_classes(spec: DataSpec, labels: Sequence[Column], classes: Sequence[Lab
     """Return whether the labels are classes, or None if that depends on the loss."""
     if rules_out_classes(spec) or len(labels) != 1 or labels[0].shape:
         return False
-    is_declared = spec.declares_classification
-    return True if is_declared or classes is not None or labels[0].element == "string" else None
+    return True if classes is not None or labels[0].element == "string" else None
 
 
 def _find_equal_loss(loss: Any) -> Loss | None:
@@ -155,38 +153,31 @@ def _demands_tensors(function: Any) -> bool:
     return False
 
 
-def _convert_for_outputs(
-    loss: Any,
-    shapes: Sequence[Shape],
-    outputs: Any,
-    target_shape: Shape | None,
-    are_classes: bool | None = None,
-    are_binary: bool = False,
-    are_padded: bool = False,
-    varying_axes: Sequence[int | None] = (),
-) -> Loss:
+def _convert_for_outputs(loss: Any, shapes: Sequence[Shape], outputs: Any, targets: Targets) -> Loss:
     """Export a loss if it works on PyTorch's tensors, so that it can be saved. Otherwise wrap it as a function."""
     function = FunctionLoss.from_function(loss, output_shapes=shapes if len(shapes) > 1 else ())
     shape = shapes[0] or (1,) if len(shapes) == 1 else (sum(int(np.prod(s)) for s in shapes),)
-    has_scores = len(shapes) == 1 and len(shape) == 1 and shape[0] > 1 and not target_shape
+    has_scores = len(shapes) == 1 and len(shape) == 1 and shape[0] > 1 and not targets.shape
     z = draw_outputs(shape) if has_scores else np.broadcast_to(np.float32(0.5), (ROWS, *shape))  # it takes no memory
-    has_classes = has_scores and (are_classes or (are_classes is None and takes_class_indices(partial(loss, z))))
+    has_classes = has_scores and targets.are_classes
+    if has_scores and targets.are_classes is None:
+        has_classes = takes_class_indices(partial(loss, z))
     if (torch := sys.modules.get("torch")) is not None:
-        from sparkdl.nn.torch.losses import Targets, import_loss
+        from sparkdl.nn.torch.losses import import_loss
 
         if outputs is None:
             tensors = tuple(torch.zeros(()).expand(ROWS, *shape) for shape in shapes)
             outputs = tensors if len(tensors) > 1 else tensors[0]
-        y = np.zeros(ROWS, int) if has_classes else np.zeros((ROWS, *(target_shape or ())))
+        y = np.zeros(ROWS, int) if has_classes else np.zeros((ROWS, *(targets.shape or ())))
         try:
-            return import_loss(loss, outputs, Targets(target_shape, are_classes, are_binary, are_padded, varying_axes))
+            return import_loss(loss, outputs, targets)
         except ValueError as error:
             # A NumPy function reports its own errors, which PyTorch's refusal to become an array would hide.
             uses_numpy = "numpy" in str(error.__cause__).lower()
             if not (uses_numpy or _can_call(partial(loss, z, y) if has_classes else partial(function, z, y, None))):
                 raise
-    target = "classes" if has_classes else "values"
-    return FunctionLoss.from_function(loss, target=target, from_logits=are_binary, output_shapes=function.output_shapes)
+    options = {"target": "classes" if has_classes else "values", "output_shapes": function.output_shapes}
+    return FunctionLoss.from_function(loss, from_logits=targets.are_binary, **options)
 
 
 def _can_call(function: Callable[[], Any]) -> bool:
@@ -209,7 +200,7 @@ def _join(losses: Sequence[Any], graph: OperatorGraph | None) -> Loss:
     parts = []
     for loss, shape in zip(losses, shapes, strict=True):
         is_foreign = is_foreign_loss(loss)
-        part = _convert_for_outputs(loss, [shape], None, None) if is_foreign else resolve_component("loss", loss)
+        part = _convert_for_outputs(loss, [shape], None, Targets()) if is_foreign else resolve_component("loss", loss)
         has_own_mean = part.target == "classes" and getattr(loss, "weight", None) is not None
         if is_foreign and (has_own_mean or not part.comparable):
             raise ConfigError(

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from sparkdl.api.autoconfig.encodings import INFERRED
+from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.splitting import (
     MAX_DIFFERENCE,
     check_buffer_rules,
@@ -18,7 +20,7 @@ from sparkdl.api.torch.splitting import (
 )
 from sparkdl.api.training._habits import list_habit_warnings
 from sparkdl.api.training._loss_groups import warn_of_few_negatives
-from sparkdl.api.training.dataset import Dataset
+from sparkdl.api.training.dataset import Dataset, read_data
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, find_constraints
 from sparkdl.api.training.recipes.base import Choice
@@ -41,6 +43,7 @@ from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.defaults.resuming import RuleValues
 from sparkdl.defaults.sources import DEFAULT, Decision, Source
+from sparkdl.errors import ConfigError
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.auto import format_workers
@@ -152,6 +155,26 @@ class FitPlan:
             f"workers: {self.reason}",
         ]
         return "; ".join(parts)
+
+
+def read_and_plan(
+    request: FitRequest, resolve: Callable[..., FitRequest], resources: ExitStack
+) -> tuple[FitRequest, Dataset, FitPlan]:
+    """Read the data into `resources`, and plan the fit. Return the request that has been planned too.
+
+    If that fails with the `training_step` of a `LightningModule`, `resolve` makes a request without the step.
+    """
+    try:
+        dataset = resources.enter_context(read_data(request))
+        return request, dataset, plan_training(request, dataset)
+    except ConfigError as error:
+        if request.module is None or not request.module.runs_step:
+            raise
+        resources.close()
+        with suppress(ConfigError):  # the first error is then the one to report
+            request = resolve(importer=partial(import_network_and_loss, step_failure=error))
+            return read_and_plan(request, resolve, resources)
+        raise
 
 
 def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:

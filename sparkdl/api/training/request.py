@@ -147,7 +147,7 @@ def resolve_arguments(
         importer = partial(importer, is_released=True)
     adapted = importer(data, ignore_module(data_spec) if revision < 3 else data_spec, settings, classes)
     data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_version_of(data_spec))
-    settings, frozen = follow_lightning(module, settings)
+    settings, frozen = follow_lightning(module, settings, chosen)
     patterns += frozen
     if module is not None and module.unused is not None:
         decisions.append(Decision(CONFIGURED, {"optimizer": settings.optimizer, "schedule": settings.schedule}))

@@ -17,7 +17,7 @@ from sparkdl.data.spec import SEGMENTATION as NAME
 from sparkdl.errors import ConfigError
 from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph, PerPixel
 from sparkdl.nn.losses.graph import Link
-from sparkdl.nn.losses.graph_probing import prefers_true_class, skips_pixels
+from sparkdl.nn.losses.graph_probing import prefers_true_class, skips_pixels, takes_binary_logits
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis, choose_colors
 from sparkdl.tasks.classification import choose_classes
@@ -76,17 +76,20 @@ class Segmentation(PositionClasses):
         shape = cast(OperatorGraph, loss.graph).inputs[0].shape
         channels = math.prod(shape[:-2])
         has_scores = shape[-2:] == loss.target_shape[-2:] and len(shape) <= 3
-        if not has_scores or (channels > 1 and not prefers_true_class(loss, channels)):
+        if channels > 1:
+            has_scores = has_scores and prefers_true_class(loss, channels)
+        elif not gives_probabilities:
+            has_scores = has_scores and takes_binary_logits(loss)
+        if not has_scores:
             raise ConfigError(
-                "The loss of a segmentation must take scores (N, classes, H, W) and masks of class indices; got scores "
-                f"{shape} and masks {loss.target_shape} per row. Keep the resolution, and call one_hot inside the loss."
+                "The loss of a segmentation must take logits (N, classes, H, W) and masks of class indices; got "
+                f"another, for the shapes {shape} and {loss.target_shape} per row. Keep the resolution, and call "
+                "sigmoid, softmax or one_hot inside the loss."
             )
         if spec.unlabelled is not None and skips_pixels(loss, channels, spec.unlabelled):
             loss = replace(loss, ignore_index=spec.unlabelled)
         elif spec.unlabelled is not None:
-            log.warning(
-                "the loss does not skip the value %d, so it counts as class 0, with no gradient", spec.unlabelled
-            )
+            log.warning("the loss does not skip the value %d, so it gets such pixels as class 0", spec.unlabelled)
         link: Link = "identity" if gives_probabilities else "softmax" if channels > 1 else "sigmoid"
         return replace(loss, target="classes", link=link, from_logits=True, comparable=True, predicted=None)
 

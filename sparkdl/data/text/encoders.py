@@ -53,7 +53,7 @@ def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> 
     from sparkdl.pretrained.loading import read_architecture
 
     stored = next((kind for kind in select_pretrained(spec.columns).values() if kind.head), None)
-    if spec.task_name or spec.declares_classification or (spec.target == "values" and stored is None):
+    if spec.task_name or (spec.target == "values" and stored is None):
         return spec
     if (stored or read_architecture(name, options.get("revision") or "")).modality != "chat":
         return spec

@@ -3,14 +3,34 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 
 ROWS = 11  # a rare size for another axis, so that wrong shapes fail to broadcast
+
+
+class Targets(NamedTuple):
+    """What is known of the labels.
+
+    Attributes:
+        shape: Shape of one row's targets, or None if it follows from the outputs.
+        are_classes: Whether they are class labels, or None if the loss decides.
+        are_binary: Whether the user has declared them to be 0 or 1, with one logit each.
+        are_padded: Whether they are lists with one value per position of the outputs.
+        varying_axes: For each output, the axis of a row whose length varies, or None. It may be left empty.
+        are_masks: Whether they are masks (H, W), which a function may also take as (1, H, W).
+    """
+
+    shape: Shape | None = None
+    are_classes: bool | None = None
+    are_binary: bool = False
+    are_padded: bool = False
+    varying_axes: Sequence[int | None] = ()
+    are_masks: bool = False
 
 
 def takes_class_indices(evaluate: Callable[[Array], Any]) -> bool:

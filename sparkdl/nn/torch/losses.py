@@ -8,7 +8,7 @@ import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,7 +24,7 @@ from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.graph import GraphLoss, Link
-from sparkdl.nn.losses.probing import ROWS, draw_outputs, takes_class_indices
+from sparkdl.nn.losses.probing import ROWS, Targets, draw_outputs, takes_class_indices
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.torch.assembly import import_module
 from sparkdl.nn.torch.calling import Arrangement, Call, list_tensors
@@ -48,26 +48,6 @@ BINARY_LOSSES = (torch.nn.BCEWithLogitsLoss, torch.nn.BCELoss)
 MAX_PROBED_VALUES = 1 << 14  # per row; larger outputs, such as a language model's, are probed without data
 SUM_TOLERANCE = 0.1
 MAX_COMPARED_CLASSES = 1024  # for an own loss that may be the default one; each class takes a row
-
-
-class Targets(NamedTuple):
-    """What is known of the labels.
-
-    Attributes:
-        shape: Shape of one row's targets, or None if it follows from the outputs.
-        are_classes: Whether they are class labels, or None if the loss decides.
-        are_binary: Whether the user has declared them to be 0 or 1, with one logit each.
-        are_padded: Whether they are lists with one value per position of the outputs.
-        varying_axes: For each output, the axis of a row whose length varies, or None. It may be left empty.
-        are_masks: Whether they are masks (H, W), which a function may also take as (1, H, W).
-    """
-
-    shape: Shape | None = None
-    are_classes: bool | None = None
-    are_binary: bool = False
-    are_padded: bool = False
-    varying_axes: Sequence[int | None] = ()
-    are_masks: bool = False
 
 
 class NotTorchLossError(ConfigError):

@@ -37,7 +37,6 @@ SMALL_BATCH_SIZES = (8, 4, 5)  # of the steps of the first effort
 MIN_NORMALIZED_ROWS = 4  # BatchNorm has no gradient on two rows
 MAX_ROWS = 24
 VIEWS = ("clamp", "clone", "detach", "flatten", "permute", "reshape", "select", "squeeze", "to", "unsqueeze", "view")
-ACTIVATIONS = {"sigmoid": "sigmoid", "softmax": "softmax", "_softmax": "softmax"}
 
 
 class ImportedModule:
@@ -50,6 +49,7 @@ class ImportedModule:
         original: The user's module. For a `LightningModule`, the graph is that of an adapter.
         unused: What the import leaves out of a `LightningModule`, or None if it is treated as a plain module.
         is_announced: Whether a warning has named those parts.
+        runs_step: Whether the graph is that of a `training_step`.
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
         read_raw_rows: Returns the first rows (N, width) of the user's data if the fit rounds them, or else None.
@@ -65,6 +65,7 @@ class ImportedModule:
         self.original = getattr(imported.source.module, "lightning_module", imported.source.module)
         self.unused: list[str] | None = None
         self.is_announced = False
+        self.runs_step = self.original is not imported.source.module
         self.copy = copy_module(self.original, omitted=trained)
         names = read_label_names(self.copy)
         self.label_names = names if imported.graph.outputs[0].shape[-1:] == (len(names),) else ()
@@ -91,9 +92,11 @@ class ImportedModule:
         """The operator that makes probabilities of the first output, "sigmoid" or "softmax", or None."""
         steps = {step.name: step for step in self._imported.programs[False].steps}
         step = steps.get(self.graph.outputs[0].name)
-        while step is not None and step.operator in VIEWS:
+        activations = {"sigmoid": "sigmoid", "softmax": "softmax"}
+        while step is not None and step.operator in (*VIEWS, "exp"):
+            activations = {"log_softmax": "softmax"} if step.operator == "exp" else activations
             step = steps.get(next(iter_references(step.args)))
-        return None if step is None else ACTIVATIONS.get(step.operator)
+        return None if step is None else activations.get(step.operator.lstrip("_"))
 
     def attach_loss(self, given: Any, loss: Loss | None) -> None:
         """Note the user's loss and its conversion, and stop training what that loss does not reach."""

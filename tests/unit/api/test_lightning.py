@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pandas as pd
@@ -21,6 +22,7 @@ with warnings.catch_warnings():
 import torchmetrics  # noqa: E402
 from torchmetrics.functional import accuracy, mean_absolute_error  # noqa: E402
 
+from sparkdl.nn.torch.lightning.trainer import mute_metrics  # noqa: E402
 from tests.support.torch_training import assert_trained_alike, list_warnings, pad  # noqa: E402
 from tests.unit.api.test_torch_tasks import IMAGES, MASKS, PIXELS, dice, encode, focal  # noqa: E402
 
@@ -160,8 +162,12 @@ def predict_probabilities(self, batch, batch_idx, dataloader_idx=0):
 
 @pytest.mark.parametrize(
     ("predict", "expected"),
-    [(predict_probabilities, lambda z: z.exp().softmax(1)), (lambda self, x: self(x).argmax(1), torch.exp)],
-    ids=["in place", "classes"],
+    [
+        (predict_probabilities, lambda z: z.exp().softmax(1)),
+        (lambda self, x: self(x).argmax(1), torch.exp),
+        (lambda self, x: self(x).exp(), torch.exp),
+    ],
+    ids=["in place", "classes", "exponential"],
 )
 def test_predict_step_leaves_the_training_unchanged(predict, expected):
     module = derive(Classifier, predict_step=predict)()
@@ -287,14 +293,15 @@ def halve_head_rate(self):
     [
         ({"lr": 0.2}, (0.2, 0.1), False),
         ({"schedule": "constant"}, (0.5, 0.5), False),
-        ({"optimizer": sparkdl.optim.SGD(0.2)}, (0.2, 0.1), True),
+        ({"optimizer": sparkdl.optim.SGD(0.2)}, (0.2, 0.2), True),
         ({"loss": "mse"}, (0.5, 0.25), False),
     ],
     ids=["lr", "schedule", "optimizer", "loss"],
 )
-def test_arguments_of_fit_replace_only_what_they_name(options, rates, trains_all):
+def test_arguments_of_fit_take_precedence(options, rates, trains_all, caplog):
     module = derive(Regressor, configure_optimizers=halve_head_rate)()
     model = fit(module, "amount", **options)
+    assert any("its scheduler" in warning for warning in list_warnings(caplog)) == ("optimizer" in options)
     for rate in rates:
         module.zero_grad()
         (F.mse_loss if "loss" in options else F.l1_loss)(module(X)[:, 0], AMOUNT).backward()
@@ -332,8 +339,9 @@ def test_one_warning_names_all_that_is_not_used(caplog):
         ({"training_step": lambda self, b: self(b[0]).mean() * np.random.rand()}, "random numbers"),  # noqa: NPY002
         ({"training_step": lambda self, b: self(b[0]).mean() if b[1].sum() > 0 else None}, "control flow"),
         ({"training_step": lambda self, b: b["image"]}, "raised"),
+        ({"training_step": lambda self, b: F.nll_loss(self(b[0]), b[1] - 1)}, "out of bounds"),
     ],
-    ids=["manual", "sum", "numpy", "branch", "key"],
+    ids=["manual", "sum", "numpy", "branch", "key", "labels from 1"],
 )
 def test_step_that_cannot_be_imported_gives_way_to_the_default_loss(members, cause, caplog):
     module = derive(Regressor, **members)()
@@ -344,6 +352,45 @@ def test_step_that_cannot_be_imported_gives_way_to_the_default_loss(members, cau
     (warning,) = list_warnings(caplog)
     assert "training_step" in warning
     assert cause in warning
+
+
+def test_step_that_fails_its_verification_gives_way_and_resumes(caplog, tmp_path):
+    def step(self, batch):
+        scores = self(batch[0]) * (1 if torch.compiler.is_exporting() else 2)
+        return F.cross_entropy(scores, batch[1], label_smoothing=0.2)
+
+    module = derive(Regressor, training_step=step)(3)
+    fit(module, "y", epochs=1, checkpoints=tmp_path)
+    assert any("training_step" in warning and "as it does in PyTorch" in warning for warning in list_warnings(caplog))
+    assert_trained_alike(fit(module, "y", checkpoints=tmp_path), module, lambda: F.cross_entropy(module(X), Y))
+
+
+def test_sample_weights_rule_out_the_step(caplog):
+    spec = sparkdl.DataSpec(["x"], "amount", task="regression", weight="y")
+    module = Regressor()
+    model = fit(module, None, spec=spec)
+    assert_trained_alike(model, module, lambda: (Y * (module(X)[:, 0] - AMOUNT) ** 2).sum() / Y.sum())
+    assert "data.weight" in list_warnings(caplog)[0]
+
+
+def test_masks_of_whole_floats_stay_a_segmentation():
+    module = derive(Regressor, forward=lambda self, x: self.a(x))()
+    type(module).training_step = lambda self, b: F.cross_entropy(self(b[0]), b[1].long())
+    module.a = nn.Conv2d(3, 3, 1)
+    model = fit(module, "y", pd.DataFrame({"x": IMAGES.tolist(), "y": MASKS.float().tolist()}))
+    assert "mean_iou" in model.history[-1]
+
+
+def test_full_batch_strategy_leaves_out_the_optimizer(caplog):
+    model = fit(derive(Regressor, configure_optimizers=halve_head_rate)(), "amount", strategy="lbfgs")
+    assert model.history[-1]["loss"] < model.history[0]["loss"]
+    assert "configure_optimizers" in list_warnings(caplog)[0]
+
+
+def test_torchmetrics_is_muted_only_in_the_importing_thread():
+    with mute_metrics(Regressor()), ThreadPoolExecutor(1) as pool:
+        assert accuracy(Y, Y, "multiclass", num_classes=3).isnan()
+        assert pool.submit(accuracy, Y, Y, "multiclass", num_classes=3).result() == 1
 
 
 def test_failed_step_without_forward_is_the_error():
@@ -367,6 +414,16 @@ def test_search_passes_arguments_to_configure_optimizers():
     options = {"sampler": "grid", "training": {"epochs": 2, "batch_size": 16}, "on_trial": lambda _: None}
     result = search(ROWS, Classifier, spec, {"model.lr": [1e-9, 0.3]}, valid=ROWS, **options)
     assert result.model.settings["optimizer.lr"].value == 0.3
+
+
+def test_search_of_a_release_resumes_without_the_step(tmp_path, monkeypatch):
+    options = {"sampler": "grid", "training": {"epochs": 1}, "on_trial": lambda _: None, "folder": str(tmp_path)}
+    arguments = ROWS, Classifier(), sparkdl.DataSpec(["x"], "y"), {"optimizer.lr": [0.1]}
+    with monkeypatch.context() as patch:
+        patch.setattr(settings, "NEWEST_REVISION", 4)
+        first = search(*arguments, valid=ROWS, **options)
+    np.testing.assert_array_equal(search(*arguments, valid=ROWS, **options).model.params, first.model.params)
+    assert isinstance(first.model.model.loss, sparkdl.nn.SoftmaxCrossEntropy)
 
 
 def test_estimators_train_on_spark(spark):

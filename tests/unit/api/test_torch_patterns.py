@@ -262,10 +262,11 @@ def test_state_that_a_loss_reads_is_verified_too():
 
 def test_probing_a_loss_takes_no_memory_in_proportion_to_the_vocabulary():
     from sparkdl.api.training.function_losses import _convert_for_outputs
+    from sparkdl.nn.losses.probing import Targets
 
     def loss(logits, labels):
         return F.cross_entropy(logits.flatten(0, 1), labels.flatten())
 
     peak_kb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    assert _convert_for_outputs(loss, [(500, 200_000)], None, (500,)).target_shape == (500,)
+    assert _convert_for_outputs(loss, [(500, 200_000)], None, Targets((500,))).target_shape == (500,)
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - peak_kb < 200_000  # one row of logits has 400 MB

@@ -63,7 +63,7 @@ def fit_masks(module, masks, loss, **spec):
 
 @pytest.mark.parametrize(
     "options",
-    [{"task": "classification"}, {"classes": [0, 1]}, {"metrics": ["accuracy"]}, {"label": "name"}],
+    [{"task": "multilabel"}, {"metrics": ["accuracy"]}, {"label": "name"}],
     ids=lambda options: next(iter(options)),
 )
 def test_declared_classifier_with_one_logit_predicts_labels(options):
@@ -77,14 +77,40 @@ def test_declared_classifier_with_one_logit_predicts_labels(options):
     )
 
 
-@pytest.mark.parametrize("arguments", [{"spec": sparkdl.DataSpec(["x"], "y")}, {"label": "y", "features": "x"}])
-def test_undeclared_classifier_keeps_its_outputs_and_names_the_setting(arguments, caplog):
-    model = fit(ROWS, nn.Linear(4, 1), loss=focal, **arguments)
+@pytest.mark.parametrize("options", [{}, {"task": "classification"}, {"classes": [0, 1]}], ids=str)
+def test_calls_that_a_release_accepted_keep_their_logits_and_name_the_setting(options, caplog):
+    model = fit(ROWS, nn.Linear(4, 1), features="x", label="y", loss=focal, **options)
     np.testing.assert_allclose(model.predict(ROWS), model.to_torch()(X).detach(), atol=1e-5)
-    assert 'task="classification"' in list_warnings(caplog)[0]
+    assert 'metrics=["accuracy"]' in list_warnings(caplog)[0]
 
 
-@pytest.mark.parametrize(("label", "task"), [("tags", None), ("bits", "classification"), ("bits", "multilabel")])
+def test_probabilities_of_classes_get_no_second_softmax():
+    module = nn.Sequential(nn.Linear(4, 2), nn.Softmax(1))
+    model = fit(ROWS, module, sparkdl.DataSpec(["x"], "y"), loss=lambda p, y: F.nll_loss(p.log(), y))
+    np.testing.assert_allclose(model.predict(ROWS), model.to_torch()(X).detach(), atol=1e-5)
+
+
+def test_numpy_function_of_one_logit_names_the_task_that_gives_metrics():
+    options = {"features": "x", "label": "y", "metrics": ["accuracy"]}
+    options["loss"] = lambda z, y: np.logaddexp(0, z.reshape(y.shape)) - y * z.reshape(y.shape)
+    with pytest.raises(ConfigError, match='"multilabel"'):
+        fit(ROWS, "mlp", **options)
+    model = fit(ROWS, "mlp", task="multilabel", **options)
+    assert model.evaluate(ROWS)["accuracy"] == np.mean(model.predict_labels(ROWS) == ROWS.y)
+
+
+def test_spark_classifier_takes_a_loss_of_one_logit(spark):
+    from sparkdl.ml import NeuralNetworkClassifier
+
+    df = spark.createDataFrame(ROWS[["x", "y"]].astype({"y": float}))
+    module = nn.Linear(4, 1)
+    options = {"maxIter": 2, "batchSize": 16, "numWorkers": 1, "optimizer": sparkdl.optim.SGD(0.1)}
+    model = NeuralNetworkClassifier(network=module, loss=focal, featuresCol="x", labelCol="y", **options).fit(df)
+    assert_trained_alike(model.trained, module, lambda: focal(module(X), BITS[:, 0]))
+    assert model.transform(df).first().probability[1] == pytest.approx(module(X)[0].sigmoid().item(), abs=1e-5)
+
+
+@pytest.mark.parametrize(("label", "task"), [("tags", None), ("bits", "multilabel")])
 def test_probabilities_of_several_labels_get_no_second_sigmoid(label, task):
     module = nn.Sequential(nn.Linear(4, 3), nn.Sigmoid())
     model = fit(ROWS, module, sparkdl.DataSpec(["x"], label, task=task), loss=dice)
@@ -138,6 +164,21 @@ def test_unlabeled_pixels_reach_a_loss_that_skips_them_and_never_get_a_gradient(
     _, model = fit_masks(module, masks, lambda z, y: F.cross_entropy(z, y), unlabelled=255)
     assert_trained_alike(model, module, lambda: skip(module(IMAGES), masks) / 2 * (masks != 255).float().mean())
     assert any("skip the value 255" in warning for warning in list_warnings(caplog))
+
+
+@pytest.mark.parametrize("loss", [None, multiclass_dice])
+def test_saved_segmenter_continues_on_image_files(loss, tmp_path):
+    module = nn.Conv2d(3, 3, 1)
+    rows, model = fit_masks(module, MASKS, loss)
+    model.save(tmp_path / "model")
+    continued = fit(rows, None, weights=tmp_path / "model")
+    module.load_state_dict(model.to_torch().state_dict())
+    assert_trained_alike(continued, module, lambda: (loss or F.cross_entropy)(module(IMAGES), MASKS))
+
+
+def test_one_channel_is_not_taken_for_logits_by_a_loss_of_values():
+    with pytest.raises(ConfigError, match="must take logits"):
+        fit_masks(nn.Conv2d(3, 1, 1), MASKS == 0, nn.MSELoss())
 
 
 def test_loss_that_needs_one_hot_masks_is_refused():

@@ -10,34 +10,10 @@ from typing import Any
 import torch
 
 from sparkdl.nn.torch.calling import list_tensors
-from sparkdl.nn.torch.lightning.trainer import create_view, mute_metrics, share_attributes
-from sparkdl.nn.torch_types import is_lightning_module, list_overrides
+from sparkdl.nn.torch.lightning.trainer import share_attributes
+from sparkdl.nn.torch_types import list_overrides
 
 Columns = Mapping[str, Any]
-
-
-def get_scoring_module(module: Any, spec: Any) -> Any:
-    """Return a module whose `forward` calls the `predict_step` of a `LightningModule`, or else `module` itself.
-
-    The result shares its parameters and their names with `module`, and takes the features of the `DataSpec` in `spec`.
-    """
-    if not is_lightning_module(module) or "predict_step" not in list_overrides(module):
-        return module
-    view = create_view(module)
-
-    def predict(columns: Columns, labels: None) -> Any:
-        errors = []
-        for call in list_predict_steps(view, columns):
-            try:
-                with mute_metrics(view):
-                    result = call()
-                if list_tensors(result)[0].shape[0] == count_rows(columns):
-                    return result
-            except Exception as error:  # the user's code may raise anything
-                errors.append(error)
-        raise errors[0] if errors else ValueError("predict_step must return one prediction per row")
-
-    return build_adapter(module, view, spec, predict)
 
 
 def build_adapter(module: Any, view: Any, spec: Any, run: Callable[[Columns, Any], Any]) -> Any:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import threading
 from collections.abc import Iterator
 from types import FunctionType, SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from sparkdl.nn.torch.isolation import Snapshot
+import torch
+
+from sparkdl.nn.torch.isolation import LOCK, Snapshot
 
 # The length of a fit that has not been planned yet.
 ASSUMED_EPOCHS = 10
@@ -50,12 +53,10 @@ def share_attributes(module: Any, base: type, members: dict[str, Any]) -> Any:
 @contextlib.contextmanager
 def mute_metrics(module: Any) -> Iterator[None]:
     """Let the objects and the functions of torchmetrics return NaN, because their checks cannot be exported."""
-    with contextlib.ExitStack() as undo:
+    with LOCK, contextlib.ExitStack() as undo:
         if (torchmetrics := sys.modules.get("torchmetrics")) is not None:
-            # The user's code holds the functions under any name, so their code is replaced.
             for function in _list_metric_functions():
-                undo.callback(setattr, function, "__code__", function.__code__)
-                function.__code__ = _return_nan.__code__
+                _mute_in_this_thread(function, undo)
             for part in Snapshot(module).owners:
                 names = ["update"] if isinstance(part, torchmetrics.MetricCollection) else []
                 names += ["forward", "update", "compute", "reset"] if isinstance(part, torchmetrics.Metric) else []
@@ -71,7 +72,17 @@ def _list_metric_functions() -> set[Any]:
     return {function for function in functions if function.__module__.startswith("torchmetrics.functional")}
 
 
-def _return_nan(*_: Any, **__: Any) -> Any:
-    import torch  # this code also runs with the globals of other modules
+def _mute_in_this_thread(function: Any, undo: contextlib.ExitStack) -> None:
+    """Replace the code of a function in place, because the user's code may hold the function under any name."""
+    original = FunctionType(function.__code__, function.__globals__, None, function.__defaults__)
+    original.__kwdefaults__ = function.__kwdefaults__
+    thread = threading.get_ident()
+    undo.callback(setattr, function, "__kwdefaults__", function.__kwdefaults__)
+    undo.callback(setattr, function, "__code__", function.__code__)
+    choose = {"_choose": lambda: _return_nan if threading.get_ident() == thread else original}
+    function.__kwdefaults__ = (function.__kwdefaults__ or {}) | choose
+    function.__code__ = (lambda *args, _choose, **kwargs: _choose()(*args, **kwargs)).__code__
 
+
+def _return_nan(*_: Any, **__: Any) -> Any:
     return torch.full((), float("nan"))

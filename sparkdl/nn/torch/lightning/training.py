@@ -179,7 +179,8 @@ class TrainingStep:
         return min(pairs, key=pairs.__getitem__, default=None)
 
     def _note_failure(self, error: Exception, progress: int) -> None:
-        """Keep the error of the call that got furthest."""
+        """Keep the error of the call that got furthest. A wrong type of labels is the least likely cause."""
+        progress = 2 * progress + ("dtype" not in str(error))
         if progress > self._progress:
             reason = str(error).strip().partition("\n")[0].rstrip(".")
             self._progress = progress
@@ -200,7 +201,7 @@ class TrainingStep:
                         return
             self.unused.append(f"{name} (it returns no tensor of floats for the features)")
         self.predictor = None
-        self.unused.append("a forward method (the last layer of training_step predicts instead)")
+        self.unused.append("a forward method, so the last layer of training_step predicts")
 
     def _compare_with_step(self, form: Form, columns: Columns, labels: Any, alone: Recording, expected: Any) -> None:
         """Stop sharing results if an operation in place would spoil them, and note if the layers get other inputs."""
