@@ -74,7 +74,7 @@ def describe_features(spec: DataSpec, example: Any, guesses: Mapping[str, Argume
         columns = [_assume_column(name, spec, guesses.get(name, Argument(name, ()))) for name in spec.features]
     else:
         rows = _convert_example(example, unlabeled)
-        found = _recognize_images(rows, unlabeled)
+        found = _recognize_images(rows, unlabeled, None)
         spec = replace(spec, image=found.image, shape=found.shape, pixel_range=found.pixel_range)
         columns = describe_columns(rows, found, spec.features, _list_declared_shapes(spec))
     _check_preprocessing(spec)

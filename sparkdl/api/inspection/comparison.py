@@ -69,17 +69,12 @@ class Comparison:
     def format_tables(self) -> dict[str, list[list[str]]]:
         """Return the header and the rows of each table, by title."""
         first = next(iter(self.metrics))
-        rows = [
-            [name + mark_macro(name), *(f"{own[name]:.4g}" for own in self.metrics.values())]
-            for name in self.metrics[first]
-        ]
+        titles = {name: name + mark_macro(name) for name in self.metrics[first]}
+        rows = [[titles[name], *(f"{own[name]:.4g}" for own in self.metrics.values())] for name in titles]
         tables = {f"Metrics on {self.rows:,} test rows": [["metric", *self.metrics], *rows]}
         for model, differences in self.differences.items():
             cells = ("{difference:+.3g}", "{low:+.3g} to {high:+.3g}", "{finding}")
-            rows = [
-                [name + mark_macro(name), *(cell.format_map(each) for cell in cells)]
-                for name, each in differences.items()
-            ]
+            rows = [[titles[name], *(cell.format_map(each) for cell in cells)] for name, each in differences.items()]
             tables[f"{model} minus {first}"] = [["metric", "difference", "95 % interval", f"{model} is"], *rows]
         if classes := self.per_class[first]:
             columns = [(model, metric.name) for model in self.metrics for metric in CLASS_METRICS]

@@ -23,7 +23,7 @@ from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
-from sparkdl.train.metrics.function import bind_functions, list_metrics
+from sparkdl.train.metrics.function import MAX_VALUES, bind_functions, list_metrics
 from sparkdl.train.metrics.metric_set import explain_macro_averages
 
 if TYPE_CHECKING:
@@ -34,7 +34,6 @@ log = logging.getLogger(__name__)
 
 Batches = Iterator[tuple[Array, Array, Array | None]]  # encoded features, targets, weights
 ShardReducer = Callable[[Scorer, int, Batches], Array]  # (scorer, shard index, batches) -> float64 sums
-ResultSize = int | Callable[[DataInfo], int]  # a function gets the description of the shards
 
 
 def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers: int) -> dict[str, Any]:
@@ -42,15 +41,11 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     targets = tuple(map(str, scorer.targets)) if len(scorer.targets) > 1 else ()
     metrics = bind_functions(metrics, scorer.data.classes)
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
-
-    def reserve(info: DataInfo) -> int:
-        nonlocal metric_set
-        metric_set = replace(metric_set, rows=info.train_rows)
-        for warning in metric_set.list_warnings(info.spec.weight is not None):
-            log.warning("%s", warning)
-        return metric_set.accumulator_size
-
-    sums, excluded = sum_over_data_shards(scorer, data, functools.partial(sum_metrics, metric_set), reserve, workers)
+    size = metric_set.accumulator_size + MAX_VALUES * len(metric_set.functions)
+    sums, excluded = sum_over_data_shards(scorer, data, functools.partial(sum_metrics, metric_set), size, workers)
+    metric_set = replace(metric_set, rows=int(sums[2]) + excluded)  # the third sum counts the evaluated rows
+    for warning in metric_set.list_warnings(scorer.data.evaluation_spec.weight is not None):
+        log.warning("%s", warning)
     results = scorer._task.drop_undefined_metrics(metric_set.results(sums))
     return results | ({"unseen_label_rows": excluded} if excluded else {})
 
@@ -64,17 +59,18 @@ def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
 
 
 def sum_over_data_shards(
-    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: ResultSize, workers: int = 0
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, max_size: int, workers: int = 0
 ) -> tuple[Array, int]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
 
-    The reducer receives the rows in a pseudo-random order, in which copies follow each other.
+    The reducer receives the rows in a pseudo-random order, in which copies follow each other. It returns at most
+    `max_size` sums.
 
     Returns:
-        The sum (result_size,) of the results, and the number of rows excluded because their label is not a known class.
+        The sum of the results, and the number of rows excluded because their label is not a known class.
     """
     examples = scorer._task.make_examples(data, scorer.data.evaluation_spec)
-    return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, result_size, workers)
+    return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, max_size, workers)
 
 
 def drop_null_rows(rows: Any, info: DataInfo) -> Any:
@@ -93,12 +89,7 @@ def drop_null_rows(rows: Any, info: DataInfo) -> Any:
 
 
 def _sum_over_examples(
-    scorer: Scorer,
-    data: Dataset,
-    reducer: ShardReducer,
-    result_size: ResultSize,
-    workers: int,
-    separates_copies: bool = False,
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, max_size: int, workers: int, separates_copies: bool = False
 ) -> tuple[Array, int]:
     info = scorer.data
     spec = info.evaluation_spec
@@ -122,16 +113,16 @@ def _sum_over_examples(
             shards = backend.spread(shards, placement)
             stack.callback(shards.delete)
         shared = stack.enter_context(backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)))
-        result_size = result_size(shards.info) if callable(result_size) else result_size
-        depth = choose_tree_depth(len(shards.handles), 8 * result_size, backend.max_result_bytes)
+        depth = choose_tree_depth(len(shards.handles), 8 * max_size, backend.max_result_bytes)
         total = backend.tree_aggregate(
             shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.add_in_place, depth
         )
-    rows, excluded, *unseen = map(int, total.metrics[result_size:])
+    sums, counts = np.split(total.metrics, [-2 - len(scorer.categorical_input_slices)])
+    rows, excluded, *unseen = map(int, counts)
     log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)
     if excluded:
         _report_unseen_labels(LabelMap(info.classes), shards.info.classes[classes], excluded, rows)
-    return total.metrics[:result_size], excluded
+    return sums, excluded
 
 
 def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:

@@ -76,6 +76,14 @@ def test_probabilities_of_many_classes_are_sorted_by_label():
     assert model.history[-1]["val_confusion_matrix"] == expected
 
 
+def test_rows_with_an_unknown_label_are_left_out():
+    model = fit("answer", 2, [sk.accuracy_score], epochs=1)
+    rows = pd.concat([VALID, TRAIN[:7].assign(answer="maybe")])
+    scores = model.evaluate(rows, 3)
+    assert scores["unseen_label_rows"] == 7
+    assert scores["accuracy_score"] == pytest.approx(np.mean(model.predict_labels(VALID) == VALID.answer))
+
+
 def test_tags_and_several_targets_are_matrices():
     model = fit(("high", "left"), 2, [partial(sk.f1_score, average="macro"), sk.roc_auc_score])
     y, p = VALID[["high", "left"]], model.predict(VALID)
