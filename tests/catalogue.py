@@ -902,6 +902,7 @@ OPTIMIZERS = [
     OptimizerCase("sgd-nesterov", optim.SGD(momentum=0.9, nesterov=True)),
     OptimizerCase("sgd-decay", optim.SGD(weight_decay=0.01)),
     OptimizerCase("sgd-decoupled", optim.SGD(momentum=0.9, weight_decay=0.01, decoupled=True)),
+    OptimizerCase("adadelta", optim.Adadelta(eps=1e-2)),
     OptimizerCase("adagrad", optim.AdaGrad()),
     OptimizerCase("adagrad-decoupled", optim.AdaGrad(weight_decay=1e-4, decoupled=True)),
     OptimizerCase("rmsprop", optim.RMSProp()),

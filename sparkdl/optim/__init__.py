@@ -1,6 +1,7 @@
 """Optimizers, learning rate schedules and gradient clipping, operating on flat parameter vectors."""
 
 from sparkdl.fields import Interval
+from sparkdl.optim.adadelta import Adadelta
 from sparkdl.optim.adagrad import AdaGrad
 from sparkdl.optim.adam import Adam, AdamW, Nadam
 from sparkdl.optim.base import Optimizer, Segment, State
@@ -34,6 +35,7 @@ __all__ = [
     "SCHEDULES",
     "SGD",
     "AdaGrad",
+    "Adadelta",
     "Adam",
     "AdamW",
     "Average",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sparkdl.optim import schedules
+from sparkdl.optim.adadelta import Adadelta
 from sparkdl.optim.adagrad import AdaGrad
 from sparkdl.optim.adam import Adam, AdamW, Nadam
 from sparkdl.optim.base import Optimizer
@@ -14,6 +15,7 @@ from sparkdl.optim.sgd import SGD
 OPTIMIZERS: dict[str, type[Optimizer]] = {
     "sgd": SGD,
     "adagrad": AdaGrad,
+    "adadelta": Adadelta,
     "rmsprop": RMSProp,
     "adam": Adam,
     "adamw": AdamW,

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.optim import LARS, SGD, AdaGrad, ElementwiseRule, Muon, Optimizer, State
+from sparkdl.optim import LARS, SGD, Adadelta, AdaGrad, ElementwiseRule, Muon, Optimizer, State
 from sparkdl.optim import OPTIMIZERS as REGISTRY
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 from tests.support.case_groups import within
@@ -156,7 +156,7 @@ def rate(optimizer: Optimizer) -> float:
     """A base rate that suits these problems: LARS scales its steps by 0.001."""
     if isinstance(optimizer, SGD | LARS):
         return 0.02 / (1.0 if isinstance(optimizer, SGD) else 0.001)
-    return 0.5 if isinstance(optimizer, AdaGrad | Muon) else 0.05
+    return 0.5 if isinstance(optimizer, Adadelta | AdaGrad | Muon) else 0.05
 
 
 @each_optimizer

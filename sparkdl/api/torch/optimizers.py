@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from sparkdl.api.torch.schedulers import convert_scheduler, is_torch_scheduler, read_group
 from sparkdl.config import convert_argument_to_config
 from sparkdl.errors import ConfigError
-from sparkdl.optim import SGD, AdaGrad, Adam, AdamW, Nadam, Optimizer, RMSProp, WarmUp
+from sparkdl.optim import SGD, Adadelta, AdaGrad, Adam, AdamW, Nadam, Optimizer, RMSProp, WarmUp
 from sparkdl.optim.groups import Group, GroupedOptimizer
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.train import Training
@@ -26,6 +26,7 @@ RULES: dict[str, type[ElementwiseRule]] = {
     "AdamW": AdamW,
     "RMSprop": RMSProp,
     "Adagrad": AdaGrad,
+    "Adadelta": Adadelta,
     "NAdam": Nadam,
 }
 # The options that sparkdl reproduces only at these values.
@@ -138,7 +139,8 @@ def _convert_group(optimizer: Any, group: Mapping[str, Any]) -> ElementwiseRule:
     if kind not in RULES or type(optimizer) is not getattr(sys.modules["torch"].optim, kind):
         raise ConfigError(
             f"A PyTorch optimizer must be one of torch.optim's {', '.join(RULES)}; got "
-            f"{type(optimizer).__module__}.{kind}. Use one of those, or an optimizer from sparkdl.optim."
+            f"{type(optimizer).__module__}.{kind}. Use one of those, an optimizer from sparkdl.optim, or for L-BFGS "
+            'strategy="lbfgs".'
         )
     for name, value in FIXED_OPTIONS.items():
         if group.get(name, value) != value:

@@ -24,7 +24,7 @@ from sparkdl.train import FitSpec
 
 log = logging.getLogger(__name__)
 
-OPTION_NAMES = {"lr": "lr", "weight_decay": "weight_decay", "momentum": "momentum", "eps": "eps", "alpha": "rho"}
+OPTION_NAMES = {name: name for name in ("lr", "weight_decay", "momentum", "eps", "rho")} | {"alpha": "rho"}
 VANISHED_RATE = 1e-3  # of the highest rate
 MAX_VANISHED_SHARE = 0.25  # of the updates; a decay to 0 over the whole fit stays below it
 IDENTIFYING_STEPS = 1000  # whose values tell a resumed fit whether the scheduler is the same

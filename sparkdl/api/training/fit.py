@@ -169,7 +169,7 @@ def fit(
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy
             function of the outputs and the targets, a PyTorch loss, or a list with one loss per output of a module.
         optimizer: The optimizer, or a dict without a name, such as `{"lr": 0.01}`, that modifies the default one. A
-            module also takes `torch.optim` SGD, Adam, AdamW, NAdam, Adagrad or RMSprop, and trains only that
+            module also takes `torch.optim` SGD, Adam, AdamW, NAdam, Adagrad, Adadelta or RMSprop, and trains only that
             optimizer's parameters.
         schedule: Learning rate schedule. A PyTorch scheduler steps after each update, unless it is passed as
             `{"scheduler": scheduler, "interval": "epoch"}`.

@@ -99,6 +99,7 @@ CASES = {
     "sgd": (lambda n: SGD(split(n, momentum=0.8, nesterov=True), 0.02, weight_decay=0.1), lambda o: None),
     "adam": (lambda n: Adam(n.parameters(), 0.02, weight_decay=0.1), warm_up_with_transformers),
     "adamw": (adamw, chain),
+    "adadelta": (lambda n: torch.optim.Adadelta(split(n, rho=0.5), 0.7, eps=1e-3, weight_decay=0.1), chain),
     "adagrad": (lambda n: Adagrad(split(n, eps=1e-3), 0.05, weight_decay=0.1), chain),
     "rmsprop": (
         lambda n: RMSprop(split(n, centered=True, momentum=0.5, alpha=0.8), 0.01, weight_decay=0.1),
@@ -227,7 +228,8 @@ def after_warm_up_is_attached(net):
 
 
 REFUSED = {
-    "Adadelta": lambda n: {"optimizer": torch.optim.Adadelta(n.parameters())},
+    "Adamax": lambda n: {"optimizer": torch.optim.Adamax(n.parameters())},
+    'strategy="lbfgs"': lambda n: {"optimizer": torch.optim.LBFGS(n.parameters())},
     "lr_decay=0.1": lambda n: {"optimizer": Adagrad(n.parameters(), lr_decay=0.1)},
     "initial_accumulator_value=1": lambda n: {"optimizer": Adagrad(n.parameters(), initial_accumulator_value=1)},
     "momentum_decay=0.1": lambda n: {"optimizer": NAdam(n.parameters(), momentum_decay=0.1)},
