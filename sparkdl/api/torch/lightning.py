@@ -49,7 +49,7 @@ def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -
             unused.append(f"configure_optimizers ({error})")
     if unused and not imported.is_announced:
         imported.is_announced = True
-        log.warning("%s trains without %s", type(module).__name__, "; ".join(unused))
+        log.warning("%s trains without:\n- %s", type(module).__name__, "\n- ".join(unused))
     return settings, frozen
 
 

@@ -30,7 +30,7 @@ from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_impo
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
@@ -46,6 +46,7 @@ from sparkdl.train.metrics import AUC, Accuracy
 log = logging.getLogger(__name__)
 
 LIBRARIES = ("torch.", "sparkdl.")  # whose losses imply their task
+BATCH_RULE = "A step gets a tuple of the features followed by the label, or a dict by column name."
 
 
 class Adapted(NamedTuple):
@@ -103,25 +104,15 @@ def import_network_and_loss(
 
 def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any, failure: Exception | None) -> Adapted:
     """Import `training_step` as the loss. If the user has passed a loss, or the step fails, import `forward`."""
-    from sparkdl.nn.torch.lightning.training import TrainingStep
-
     spec, settings = arguments[:2]
     methods = list_overrides(module)
     unused = ["predict_step"] if "predict_step" in methods else []
     is_default = settings.loss is choose_task(spec, None).default_loss or is_fallback_loss(settings.loss)
     if "training_step" in methods and (settings.loss is None or is_default) and failure is None:
-        step = TrainingStep(module, spec)
         try:
-            if not getattr(module, "automatic_optimization", True):
-                raise ConfigError("It uses manual optimization.")
-            if spec.weight is not None:
-                raise ConfigError("It returns a mean, to which data.weight cannot apply. Pass a loss to fit.")
-            adapted = _adapt_to_graph(data, arguments, step.module, None, step=step)
+            return _adapt_to_step(data, arguments, module)
         except ValueError as error:
-            failure = step.error or error
-        else:
-            adapted.module.unused = step.unused
-            return adapted
+            failure = error
     name = type(module).__name__
     if failure is None and "forward" not in methods:
         raise ConfigError(f"A loss takes the outputs of forward, but {name} lacks it. Define forward, or pass no loss.")
@@ -130,10 +121,33 @@ def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any, failure: Exc
     except ValueError as error:
         if failure is None or isinstance(error, DataError) or str(error) == str(failure):
             raise
-        raise ConfigError(f"The training_step of {name} cannot be imported. {failure}") from failure
+        raise ConfigError(f"The training_step of {name} cannot be imported. {failure} {BATCH_RULE}") from failure
     if failure is not None:
-        unused.append(f"training_step, so forward gets the default loss. {failure}")
+        unused.append(f"its training_step. Instead, forward is trained with the default loss. {failure} {BATCH_RULE}")
     adapted.module.unused = unused
+    return adapted
+
+
+def _adapt_to_step(data: Any, arguments: Adapted, module: Any) -> Adapted:
+    """Import the whole `training_step`, or else its statements up to the loss. Raise ValueError if both fail."""
+    from sparkdl.nn.torch.lightning.training import TrainingStep
+
+    if not getattr(module, "automatic_optimization", True):
+        raise ConfigError("It uses manual optimization.")
+    if arguments.spec.weight is not None:
+        raise ConfigError("It returns a mean, to which data.weight cannot apply. Pass a loss to fit.")
+    for stops_at_loss in (False, True):
+        step = TrainingStep(module, arguments.spec, stops_at_loss)
+        try:
+            adapted = _adapt_to_graph(data, arguments, step.module, None, step=step)
+        except ValueError as error:
+            if step.error is not None:
+                raise InvalidValueError(str(step.error)) from error
+            if stops_at_loss or isinstance(error, DataError):
+                raise
+        else:
+            break
+    adapted.module.unused = step.unused
     return adapted
 
 
@@ -282,6 +296,8 @@ def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Colum
     task = choose_task(spec, None)
     if labels and (shape := task.find_mask_shape(spec, features[0].shape, labels[0].shape)) is not None:
         labels = [labels[0]._replace(element="int64", shape=shape, is_mask=True)]
+    if not labels and not task.copies_features:
+        raise ConfigError('A PyTorch module needs targets; got no label. Name one, or set task="autoencoder".')
     return features, features if task.copies_features else labels
 
 
@@ -485,8 +501,8 @@ def _declare_inputs(spec: DataSpec, features: Sequence[Column], graph: OperatorG
     if scales_arrays(spec) or (spec.shape and len(graph.inputs) > 1):
         raise ConfigError(
             "data.standardize, data.mean, data.scale and data.shape apply to a single input of floats, without "
-            'data.columns. Remove them. In data.columns, the kind "number" standardizes a scalar column, and "tensor" '
-            "gives an array its shape."
+            "data.columns. Give a single array its shape with data.shape instead, or remove them. In data.columns, "
+            'the kind "number" standardizes a scalar column.'
         )
     kinds: dict[str, Any] = {}
     for column, x in zip(features, owners, strict=True):

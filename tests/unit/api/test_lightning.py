@@ -277,6 +277,48 @@ def test_transformers_module_takes_the_batch_as_keywords():
     assert "accuracy" in model.evaluate(rows)
 
 
+def test_trials_with_other_labels_leave_no_state_in_the_module():
+    def step(self, batch):
+        x, y = batch
+        self.config.setdefault("problem", "tags" if y.is_floating_point() else "classes")  # as transformers does
+        return (F.binary_cross_entropy_with_logits if self.config["problem"] == "tags" else F.nll_loss)(self(x), y)
+
+    module = derive(Regressor, training_step=step)(3)
+    module.config = {}
+    model = fit(module, "y")
+    assert module.config == {}
+    assert_trained_alike(model, module, lambda: F.nll_loss(module(X), Y))
+
+
+def test_assertions_and_statements_after_the_loss_are_skipped(caplog):
+    def step(self, batch):
+        x, y = batch
+        assert y.min() > -100 and not y.isnan().any()  # noqa: PT018
+        loss = self.criterion(self(x), y)
+        self.log("hits", sum(1 for error in self(x) - y if error < 1))
+        return {"loss": loss}
+
+    module = derive(Regressor, training_step=step, log=lambda *_: None)()
+    module.criterion = nn.L1Loss()
+    model = fit(module, "amount")
+    assert_trained_alike(model, module, lambda: step(module, (X, AMOUNT[:, None]))["loss"])
+    (warning,) = list_warnings(caplog)
+    assert "assertions" in warning
+    assert "after the loss" in warning
+
+
+def test_step_does_not_stop_before_a_term_that_only_training_adds(caplog):
+    def step(self, batch):
+        loss = F.l1_loss(self(batch[0]), batch[1])
+        if self.training and loss > 0:
+            loss = loss + self.a.weight.square().mean()
+        return loss
+
+    module = derive(Regressor, training_step=step)()
+    fit(module, "amount", spec=sparkdl.DataSpec(["x"], "amount", task="regression"))
+    assert "default loss" in list_warnings(caplog)[0]
+
+
 def test_from_pretrained_scores_with_predict_step():
     module = derive(Regressor, predict_step=lambda self, batch, batch_idx: self(batch[0]).exp())()
     model = sparkdl.from_pretrained(module, ["x"])

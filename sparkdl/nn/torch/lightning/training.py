@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +17,7 @@ from torch.utils._pytree import tree_map
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.capture import BATCH_SIZE, locate_error
+from sparkdl.nn.torch.isolation import Snapshot
 from sparkdl.nn.torch.lightning.predicting import (
     Columns,
     build_adapter,
@@ -25,6 +27,7 @@ from sparkdl.nn.torch.lightning.predicting import (
     list_predict_steps,
 )
 from sparkdl.nn.torch.lightning.sharing import Recording
+from sparkdl.nn.torch.lightning.shortcuts import EndReached, Place, Shortcuts
 from sparkdl.nn.torch.lightning.trainer import create_view, mute_metrics
 from sparkdl.nn.torch.losses import has_row_pairs, reject_sum
 from sparkdl.nn.torch.python_state import read_generators
@@ -55,6 +58,8 @@ class Form(NamedTuple):
 class TrainingStep:
     """Runs `training_step` on the columns of a `DataSpec`.
 
+    With `stops_at_loss`, the statements after the computation of the loss are skipped.
+
     Attributes:
         module: The plain module to import. It has the parameters of the `LightningModule`, under the same names.
         error: Why the step takes none of the batches that have been tried.
@@ -63,8 +68,12 @@ class TrainingStep:
         reads_labels: Whether the loss depends on the labels.
     """
 
-    def __init__(self, module: Any, spec: Any) -> None:
+    def __init__(self, module: Any, spec: Any, stops_at_loss: bool = False) -> None:
         self._view = create_view(module)
+        self._stops_at_loss = stops_at_loss
+        self._end: Place | None = None
+        self._loss_place: Place | None = None  # in the latest call
+        self._assertions: dict[Place, bool] = {}
         self._label_names = tuple(spec.label_columns)
         self._methods = [name for name in PREDICTORS if name in list_overrides(module)]
         self._form: Form | None = None
@@ -106,9 +115,14 @@ class TrainingStep:
         labels = labels.unsqueeze(1) if form.adds_axis else labels
         batch = self._list_batches(columns, labels)[form.batch]
         muted = mute_metrics(view) if form.mutes_metrics else contextlib.nullcontext()
-        with muted, recording or contextlib.nullcontext():
-            result = call_step(view.training_step, batch, form.counter)
+        shortcuts = Shortcuts(self._assertions, self._end)
+        try:
+            with muted, shortcuts, recording or contextlib.nullcontext():
+                result = call_step(view.training_step, batch, form.counter)
+        except EndReached as end:
+            (result,) = end.args
         loss = result.get("loss") if isinstance(result, Mapping) else result
+        self._loss_place = shortcuts.places.get(id(loss))
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise TypeError('it must return one number as a tensor, or a dict with that under "loss"')
         return loss.reshape(()) if loss.ndim else loss
@@ -120,7 +134,7 @@ class TrainingStep:
 
     def _predict(self, columns: Columns, mode: contextlib.AbstractContextManager[Any]) -> Any:
         call = PREDICTORS[str(self.predictor)](self._view, columns)[self._call_index]
-        with mute_metrics(self._view), mode:
+        with mute_metrics(self._view), Shortcuts(self._assertions), mode:
             scores = _find_scores(call())
         # A view that was made without gradients still claims to need one.
         return scores.detach() if scores.requires_grad and scores.grad_fn is None else scores
@@ -155,12 +169,30 @@ class TrainingStep:
         if self._label_names and not self.reads_labels:
             self.unused.append("the label (training_step does not read it)")
         self._choose_predictor(form, columns, labels)
+        if self._assertions:
+            self.unused.append("its assertions on the values of tensors")
+        if self._stops_at_loss:
+            self._find_end(partial(evaluate, form))
         self._form = form
         self.error = None
+
+    def _find_end(self, evaluate: Callable[[], float]) -> None:
+        """End the step at the operation that returns the loss, if that is the same one in training and evaluation."""
+        evaluate()
+        place = self._loss_place
+        snapshot = Snapshot(self._view)
+        for part in self._view.modules():
+            part.training = True
+        evaluate()
+        snapshot.restore()
+        if place is not None and place == self._loss_place:
+            self._end = place
+            self.unused.append("the statements of training_step after the loss (they cannot be exported)")
 
     def _choose_form(self, evaluate: Callable[..., float], batches: int) -> Form | None:
         """Return the first form that runs and broadcasts the fewest columns (N, 1) against vectors (N,)."""
         pairs: dict[Form, int] = {}
+        snapshot = Snapshot(self._view)
         for mutes, batch, floats, axis in itertools.product(
             (True, False), range(batches), (True, False), (False, True)
         ):
@@ -175,6 +207,8 @@ class TrainingStep:
             except Exception as error:  # the user's code may raise anything
                 self._note_failure(error, len(recording.calls))
                 continue
+            finally:
+                snapshot.restore()  # a model of transformers keeps the type of problem that its first labels imply
             pairs[form] = sum(has_row_pairs(arguments, BATCH_SIZE) for arguments, _ in recording.calls.values())
         return min(pairs, key=pairs.__getitem__, default=None)
 
@@ -184,10 +218,7 @@ class TrainingStep:
         if progress > self._progress:
             reason = str(error).strip().partition("\n")[0].rstrip(".")
             self._progress = progress
-            self.error = InvalidValueError(
-                "Its batch is a tuple of the features and the label, or a dict by column name, and it raised "
-                f"{type(error).__name__}: {reason}{locate_error(error)}"
-            )
+            self.error = InvalidValueError(f"It raised {type(error).__name__}: {reason}{locate_error(error)}")
 
     def _choose_predictor(self, form: Form, columns: Columns, labels: Any) -> None:
         for name in self._methods:

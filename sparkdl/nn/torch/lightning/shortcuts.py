@@ -1,0 +1,80 @@
+"""Skipping the parts of a training step that cannot be exported and do not affect its loss.
+
+Such parts are assertions on the values of tensors, and the statements after the loss, which usually compute metrics.
+"""
+
+from __future__ import annotations
+
+import linecache
+import sys
+import traceback
+from collections import Counter
+from itertools import takewhile
+from typing import Any, NamedTuple
+
+import torch
+
+from sparkdl.nn.torch.lightning.predicting import call_step
+
+LIBRARIES = ("torch", "sparkdl")
+
+
+class Place(NamedTuple):
+    """An operation of a step: the line of the user's code, the function, and how often that line has called it."""
+
+    file: str
+    line: int
+    function: str
+    repetition: int = 0
+
+
+class EndReached(BaseException):
+    """Ends a step, whatever errors the step catches. Its argument is the loss."""
+
+
+class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+    """Skips the assertions within its block during an export, and raises `EndReached` after the operation `end`.
+
+    Args:
+        assertions: The truth values that each assertion had with real tensors. Such calls add to it.
+        end: The operation that returns the loss, or None to run the whole block.
+
+    Attributes:
+        places: The last operation that has returned each result, by the result's `id`.
+    """
+
+    def __init__(self, assertions: dict[Place, bool], end: Place | None = None) -> None:
+        super().__init__()
+        self.places: dict[int, Place] = {}
+        self._assertions = assertions
+        self._end = end
+        self._loss: Any = None
+        self._counts: Counter[Place] = Counter()
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if self._loss is not None and not _is_in_submodule():
+            raise EndReached(self._loss)
+        place = self._locate(getattr(function, "__name__", ""))
+        if torch.compiler.is_exporting() and place in self._assertions:
+            return self._assertions[place]
+        result = function(*args, **kwargs or {})
+        if place.function == "__bool__" and linecache.getline(place.file, place.line).lstrip().startswith("assert "):
+            self._assertions.setdefault(place, result)
+        if place == self._end:
+            self._loss = result
+        self.places[id(result)] = place
+        return result
+
+    def _locate(self, function: str) -> Place:
+        frame = sys._getframe()
+        while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:
+            frame = frame.f_back
+        place = Place(frame.f_code.co_filename, frame.f_lineno, function)
+        self._counts[place] += 1
+        return place._replace(repetition=self._counts[place])
+
+
+def _is_in_submodule() -> bool:
+    """Return whether the step is inside the call of a module, which an export does not allow to be interrupted."""
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    return torch.nn.Module._call_impl.__code__ in takewhile(lambda code: code is not call_step.__code__, codes)
