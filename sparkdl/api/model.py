@@ -938,7 +938,8 @@ class TrainedModel:
         if (layered := self._untie()) is None:
             raise ConfigError(
                 f"{method} needs a network of sparkdl's layers, but this one was imported from PyTorch. Use PyTorch's "
-                "own tools on the result of to_torch."
+                "own tools on the result of to_torch. To score one of its submodules, as for embeddings, call "
+                "sparkdl.from_pretrained(model.to_torch().encoder, features)."
             )
         return layered
 

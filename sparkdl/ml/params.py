@@ -29,6 +29,7 @@ PARAM_HINTS = {
     "features": "featuresCol=...",
     "net": "network=...",
     "workers": "numWorkers=...",
+    "metrics": 'training={"metrics": [...]}',
 }
 
 

@@ -18,6 +18,11 @@ from sparkdl.tasks.registry import MULTILABEL, REGRESSION, choose_task, rules_ou
 
 log = logging.getLogger(__name__)
 
+RAW_OUTPUTS = (
+    "the loss takes %s, but the model will predict its raw outputs. For probabilities and labels, pass a metric of "
+    'classes, as in metrics=["accuracy"]'
+)
+
 
 def needs_probabilities(spec: DataSpec, labels: Sequence[Column], metrics: Sequence[Any]) -> bool:
     """Return whether a fit has string labels, tags or a metric of classes, none of which work with raw outputs."""
@@ -87,7 +92,10 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
         return choose_task(spec, None).adopt_mask_loss(loss, spec, gives_probabilities=activation is not None)
     if spec.target == "values":
         return loss
-    if imported.own_loss is not None and count == 1 < size and len(shape) == 1 and prefers_true_class(loss, size):
+    if loss.target != "classes" and count == 1 < size and len(shape) == 1 and prefers_true_class(loss, size):
+        if imported.own_loss is None and is_declared is False:
+            log.warning(RAW_OUTPUTS, "classes")
+            return loss
         loss = replace(loss, target="classes", link="softmax", from_logits=True, comparable=True)
     if loss.target == "classes":
         return replace(loss, link="identity") if activation == "softmax" else loss
@@ -99,10 +107,7 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
     if not (takes_probabilities or takes_binary_logits(loss)):
         return loss
     if is_declared is False and not loss.from_logits:
-        log.warning(
-            "the loss takes labels of 0 and 1, but the model will predict its raw outputs. For probabilities and "
-            'labels, pass a metric of classes, as in metrics=["accuracy"]'
-        )
+        log.warning(RAW_OUTPUTS, "labels of 0 and 1")
         return loss
     has_classes = is_declared and size == 1 and not rules_out_classes(spec)
     link: Any = "identity" if activation == "sigmoid" else "sigmoid"

@@ -319,7 +319,7 @@ class InputRegression(Task):
     copies_features = True
 
     def accepts_loss(self, loss: nn.Loss) -> bool:
-        return loss.target == "values" and (loss.comparable or _is_computed_by_network(loss))
+        return loss.target == "values" and (loss.comparable or isinstance(loss, nn.GraphLoss))
 
     def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
         if spec.image != "none":  # only a network that computes its own loss trains on image files
@@ -343,6 +343,8 @@ class InputRegression(Task):
             return super().adapt_loss(loss, net, data)
         if (scaling.mean is None and scaling.scale == 1.0) or _is_computed_by_network(loss):
             return loss, replace(data, target_scale=None)
+        if not loss.comparable:
+            raise ConfigError("A loss of several outputs needs unscaled features. Scale them in the data instead.")
         mean, std = (
             tuple((np.broadcast_to(default if values is None else values, data.shape) / scaling.scale).ravel().tolist())
             for values, default in ((scaling.mean, 0.0), (scaling.std, 1.0))

@@ -204,14 +204,19 @@ def build_channel_normalizer(
     spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape
 ) -> Preprocess:
     """Create the preprocessing for known per-channel means and standard deviations."""
-    if len(mean) == len(shape) == 1:  # one value for all entries of a flat array
-        mean *= shape[0]
-        std *= shape[0]
-    if shape[-1:] != (len(mean),):
+    if len(mean) == 1 and shape:  # one value for all entries
+        mean *= shape[-1]
+        std *= shape[-1]
+    means = np.array(mean, np.float64)
+    stds = np.array(std, np.float64)
+    if shape[-1:] == (len(mean),):
+        return Preprocess(spec.dtype, spec.scale, means, stds)
+    if len(shape) != 3 or shape[0] != len(mean):
         raise DataError(
             f"data.mean must have one value per channel, {shape[-1]} for samples of shape {shape}; got {len(mean)}."
         )
-    return Preprocess(spec.dtype, spec.scale, np.array(mean, np.float64), np.array(std, np.float64))
+    channels_first = (np.broadcast_to(values[:, None, None], shape).copy() for values in (means, stds))
+    return Preprocess(spec.dtype, spec.scale, *channels_first)
 
 
 def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:

@@ -184,3 +184,47 @@ def test_one_channel_is_not_taken_for_logits_by_a_loss_of_values():
 def test_loss_that_needs_one_hot_masks_is_refused():
     with pytest.raises(ConfigError, match="one_hot"):
         fit_masks(nn.Conv2d(3, 3, 1), MASKS, lambda z, y: dice(z.softmax(1), y))
+
+
+def test_loss_on_the_probability_of_class_1_keeps_the_classes(caplog):
+    def entropy(logits, y):
+        return F.binary_cross_entropy(logits.softmax(1)[:, 1], y)
+
+    module = nn.Linear(4, 2)
+    raw = fit(ROWS, module, sparkdl.DataSpec(["x"], "y"), loss=entropy)
+    assert "raw outputs" in list_warnings(caplog)[0]
+    model = fit(ROWS, module, sparkdl.DataSpec(["x"], "y"), loss=entropy, metrics=["accuracy"])
+    assert_trained_alike(model, module, lambda: entropy(module(X), BITS[:, 0].float()))
+    np.testing.assert_allclose(raw.predict(ROWS), module(X).detach(), atol=1e-5)
+    np.testing.assert_allclose(model.predict(ROWS), module(X).softmax(1).detach(), atol=1e-5)
+    assert model.evaluate(ROWS)["accuracy"] == pytest.approx(np.mean(model.predict_labels(ROWS) == ROWS.y))
+
+
+def test_autoencoder_takes_a_loss_of_several_outputs():
+    class Autoencoder(nn.Sequential):
+        def forward(self, x):
+            code = self[0](x)
+            return self[1](code), code
+
+    def penalized(outputs, x):
+        return F.mse_loss(outputs[0], x) + outputs[1].square().mean()
+
+    module = Autoencoder(nn.Linear(4, 2), nn.Linear(2, 4))
+    with pytest.raises(ConfigError, match="unscaled"):
+        fit(ROWS, module, sparkdl.DataSpec(["x"], task="autoencoder", scale=0.5), loss=penalized)
+    with pytest.raises(ConfigError, match='task="autoencoder"'):
+        fit(ROWS, module, sparkdl.DataSpec(["x"]), loss=penalized)
+    model = fit(ROWS, module, sparkdl.DataSpec(["x"], task="autoencoder"), loss=penalized)
+    assert_trained_alike(model, module, lambda: penalized(module(X), X))
+
+
+@pytest.mark.parametrize("mean", [[0.4], [0.2, 0.4, 0.6]])
+def test_mean_applies_to_arrays_with_the_channels_first(mean, tmp_path):
+    module = nn.Sequential(nn.Conv2d(3, 1, (4, 5)), nn.Flatten())
+    rows = pd.DataFrame({"x": IMAGES.flatten(1).tolist(), "y": np.arange(6.0)})
+    spec = sparkdl.DataSpec(["x"], "y", shape=(3, 4, 5), mean=mean, std=mean)
+    model = fit(rows, module, spec, loss=nn.L1Loss())
+    x = IMAGES / torch.tensor(mean).view(-1, 1, 1) - 1
+    assert_trained_alike(model, module, lambda: F.l1_loss(module(x)[:, 0], torch.arange(6.0)))
+    model.save(tmp_path / "model")
+    np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(rows), module(x).detach(), atol=1e-4)
