@@ -127,7 +127,8 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Arra
 
         y[m] = step scale[m] (sum_k q[k] w[k, m] - zero sum_k w[k, m]) + bias[m]
 
-    A row with entries that are not finite gives NaN. `out` must be contiguous and have the dtype of x.
+    A row with entries that are not finite gives NaN, and one whose range is too small to invert counts as zero.
+    `out` must be contiguous and have the dtype of x.
     """
     rate, zero, step = (each[:, None] for each in _compute_quantization_params(x))
     with np.errstate(invalid="ignore"):
@@ -147,6 +148,7 @@ def _compute_quantization_params(x: Array) -> tuple[Array, Array, Array]:
         span = high - low
         finite = np.isfinite(span)
         rate = np.divide(STEPS, span, out=np.zeros_like(span), where=finite & (span > 0))
+        rate[np.isinf(rate)] = 0
         return rate, np.rint(-np.where(finite, low, 0) * rate), np.where(finite, span / STEPS, np.nan)
 
 

@@ -126,6 +126,8 @@ def _quantize_and_multiply(
                 above, below = _find_row_range(get_pointer(x) + (start + t) * terms, terms)
                 span = above + below
                 rate[t] = quantization_steps / span if 0 < span < np.inf else 0
+                if rate[t] == np.inf:
+                    rate[t] = 0
                 step[t] = span / quantization_steps if span < np.inf else np.nan
                 zero[t] = np.rint(below * rate[t])
             for t in range(first, min(first + TILE_ROWS, count)):

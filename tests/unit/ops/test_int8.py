@@ -104,6 +104,14 @@ def test_nonfinite_rows_do_not_affect_other_rows() -> None:
     np.testing.assert_array_equal(matmul_int8(x, Int8Matrix.quantize(0 * W), np.ones(30, np.float32))[0], 1)
 
 
+@pytest.mark.parametrize("size", [1e-37, 1e-38, 1e-42])
+def test_a_row_near_the_smallest_float_stays_finite(size: float) -> None:
+    x = drawn(4, 32)
+    x[1] *= np.float32(size / np.abs(x[1]).max())
+    got = matmul_int8(x, Int8Matrix.quantize(drawn(32, 16)))
+    np.testing.assert_allclose(got[1], 0, atol=1e-30)
+
+
 def test_compiled_result_is_bitwise_identical_to_numpy(kernels: bool) -> None:
     x, matrix = drawn(500, 128), Int8Matrix.quantize(drawn(128, 64))
     with use_compiled_kernels(not kernels):
