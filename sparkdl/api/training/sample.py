@@ -22,6 +22,7 @@ from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
 from sparkdl.nn import Model
 from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.layers.encoders import estimate_layer_costs
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.train import MetricSet
@@ -31,6 +32,7 @@ MAX_FEATURE_ROWS = 5_000
 MAX_VALUES = 1 << 20  # of one split's labels, and of its features
 MIN_ROWS = 16  # also of rows that exceed the other limits
 MAX_SCORED_ROWS = 20_000
+ENOUGH_TEXTS = 500  # for a verdict; a transformer would take many seconds for more
 MAX_SCORING_WORK = 1e12  # forward operations
 MAX_SCORED_VALUES = 1 << 24  # of the inputs
 MIN_SPREAD_WORK = 5e10  # forward operations, which take the driver about a second
@@ -132,7 +134,12 @@ def _pays_to_spread(model: Model, params: Array, info: DataInfo, rows: Rows) -> 
 
 def count_scored_rows(trained: TrainedModel) -> float:
     """Return the most rows on which `collect_samples` scores a model."""
-    return max(MIN_ROWS, min(MAX_VALUES / math.prod(trained.data.target_shape), count_scorable_rows(trained)))
+    rows = count_scorable_rows(trained)
+    if (lengths := trained.data.lengths) is not None:  # a transformer skips the padding, which that count includes
+        model = trained.model
+        work = sum(cost.work for cost in estimate_layer_costs(model.net, model.in_shape, lengths.mean_tokens))
+        rows = max(rows, min(ENOUGH_TEXTS, MAX_SCORING_WORK / max(work, 1)))
+    return max(MIN_ROWS, min(MAX_VALUES / math.prod(trained.data.target_shape), rows))
 
 
 def count_scorable_rows(trained: TrainedModel) -> float:

@@ -20,8 +20,8 @@ from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, EmbeddingBag, Model
-from sparkdl.nn.containers.sequential import Container, iter_layers
-from sparkdl.nn.layers.encoders import build_cost_estimator
+from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.layers.encoders import estimate_layer_costs
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.simulate.cluster import ETHERNET, OPERATIONS_PER_S
@@ -183,9 +183,7 @@ def _estimate_forward_s(model: Model, info: DataInfo) -> float:
     """Estimate the time of the forward pass for a row of the mean length."""
     costs = [model.net.estimate_cost(model.in_shape)]
     if info.lengths is not None:
-        estimate_cost = build_cost_estimator(model.net, model.in_shape, info.lengths.mean_tokens)
-        layers = iter_layers(model.net, model.in_shape)
-        costs = [estimate_cost(layer, shape) for layer, shape in layers if not isinstance(layer, Container)]
+        costs = estimate_layer_costs(model.net, model.in_shape, info.lengths.mean_tokens)
     return sum(cost.work / OPERATIONS_PER_S + ACTIVATION_S * max(0, cost.moved - cost.parameters) for cost in costs)
 
 

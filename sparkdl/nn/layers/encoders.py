@@ -252,6 +252,13 @@ def build_cost_estimator(net: Layer, in_shape: Shape, tokens: float | None) -> C
     return estimate_cost
 
 
+def estimate_layer_costs(net: Layer, in_shape: Shape, tokens: float) -> list[Cost]:
+    """Estimate the cost of each innermost layer of `net` for one row, if its text encoders together read `tokens`."""
+    estimate_cost = build_cost_estimator(net, in_shape, tokens)
+    layers = iter_layers(net, in_shape)
+    return [estimate_cost(layer, shape) for layer, shape in layers if not isinstance(layer, Container)]
+
+
 def find_column_encoders(net: Layer, in_shape: Shape) -> dict[str, tuple[str, str]]:
     """Map each data column that an encoder reads to the encoder's parameter prefix and the name of its graph input.
 

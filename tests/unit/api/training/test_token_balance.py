@@ -14,6 +14,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
+from sparkdl.api.training import sample
 from sparkdl.api.training.balance import can_balance, share_rows
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_for_data, plan_training
@@ -278,3 +279,11 @@ def test_simulated_steps_wait_for_the_longest_row(texts):
     conditions = build_cluster_profile_from_config(config, task)._replace(step=lambda rows: StepTime(float(rows)))
     estimates = simulate_worker_counts(conditions, "allreduce", config, task, [8, 64])
     assert [estimate.local_step_s for estimate in estimates] == [8, round(13 / 4)]
+
+
+def test_the_verdict_counts_no_padding_as_work(monkeypatch):
+    model = sparkdl.fit(TABLE[:64], BERT, features=["text"], label="label", epochs=1, workers=1)
+    padded = model.model.net.estimate_cost(model.model.in_shape).work
+    monkeypatch.setattr(sample, "MAX_SCORING_WORK", 50 * padded)
+    assert sample.count_scorable_rows(model) == pytest.approx(50)
+    assert 100 < sample.count_scored_rows(model) <= sample.ENOUGH_TEXTS
