@@ -26,7 +26,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
-from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.sources import is_spark_frame, require_batch
 from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
@@ -773,6 +773,7 @@ class TrainedModel:
             raise ConfigError(
                 "workers must be a number; got an array. For features and labels, write evaluate((x, y))."
             )
+        require_batch(data)
         if label is not None:
             return self._with_label(label).evaluate(data, workers, metrics=metrics)
         bound, data = bind_columns(self, data)

@@ -74,8 +74,13 @@ def supervise(data: object) -> Iterator[StopRequest]:
 
 
 def require_batch(data: object) -> None:
-    """Raise DataError for a streaming DataFrame."""
-    if is_spark_frame(data) and data.isStreaming:
+    """Raise DataError for a streaming DataFrame, or one whose session has stopped."""
+    if not is_spark_frame(data):
+        return
+    from sparkdl.spark.jobs import require_running_session
+
+    require_running_session(data.sparkSession)
+    if data.isStreaming:
         raise DataError(
             "Training and evaluation need a batch DataFrame; got a streaming one. Read the data with spark.read, or "
             "write the stream to a partitioned table and retrain on that table. See docs/retraining.md#streams."

@@ -16,6 +16,8 @@ from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 from typing_extensions import Self
 
+from sparkdl.errors import DataError
+
 if TYPE_CHECKING:
     from pyspark import RDD, SparkContext
 
@@ -39,6 +41,16 @@ class JobActivity(NamedTuple):
 def is_connect_session(spark: SparkSession) -> bool:
     """Return whether this is a Spark Connect session, which has no local JVM, SparkContext or RDDs."""
     return type(spark).__module__.startswith("pyspark.sql.connect")  # importing that package needs grpcio
+
+
+def require_running_session(spark: SparkSession) -> None:
+    """Raise DataError if the session of a DataFrame has been stopped."""
+    is_stopped = getattr(spark, "is_stopped", False) if is_connect_session(spark) else spark.sparkContext._jsc is None
+    if is_stopped:
+        raise DataError(
+            "A DataFrame needs a running Spark session; got one whose session has stopped. Create the DataFrame "
+            "again in the current session."
+        )
 
 
 def get_jvm(context: SparkContext) -> Any:

@@ -7,6 +7,7 @@ loss.
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import operator
 import time
@@ -46,6 +47,8 @@ from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import StepGradient
 from sparkdl.train.step import negatives
+
+log = logging.getLogger(__name__)
 
 # Measured on local Spark 4.3: a vector that reaches the driver costs pickling, a socket and an addition; one more
 # level of the tree costs a stage and moves every vector once more, though in parallel.
@@ -115,6 +118,11 @@ class DriverSteps(StepRunner):
         self._task = task
         self._pace = AdaptiveTimeout(timeout_s)
         self._evaluation_pace = AdaptiveTimeout(timeout_s)
+        if not getattr(backend, "reuses_processes", True):
+            log.warning(
+                "spark.python.worker.reuse is false, so each Spark job of this fit starts new Python processes, which "
+                'takes seconds. Set it to true, or use strategy = "allreduce", which trains in one job.'
+            )
 
     def evaluate(self, params: Array) -> Array:
         metrics = self._loop.task.evaluation_metrics

@@ -42,6 +42,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
 from sparkdl.nn.transforms.quantize import count_quantizable_madds
 from sparkdl.ops.int8 import Int8Matrix, has_int8_kernel
+from sparkdl.spark.jobs import require_running_session
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.spark_settings import read_setting
 
@@ -62,6 +63,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
 
     `renamed` maps the column names used in training to their names in `df`.
     """
+    require_running_session(df.sparkSession)
     current = {name: (renamed or {}).get(name, name) for name in scorer.data.scoring_spec.required_columns}
     sizes = {current.get(name, name): size for name, size in list_vector_sizes(scorer.data).items()}
     if resized := build_resized_columns(df, sizes):

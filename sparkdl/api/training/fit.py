@@ -21,7 +21,7 @@ from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, supervise
+from sparkdl.api.sources import Master, require_batch, supervise
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.display import FitProgressDisplay, title_network
@@ -222,6 +222,7 @@ def fit(
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
     if isinstance(valid, float):
         raise ConfigError(f'valid must be a validation set; got {valid}. Write spec={{"valid_fraction": {valid}}}.')
+    require_batch(data)
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
     weights = getattr(weights, "trained", weights)  # a Spark ML model

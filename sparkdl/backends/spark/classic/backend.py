@@ -66,6 +66,11 @@ class SparkBackend(BaseSparkBackend):
         text = self._conf.get("spark.driver.maxResultSize", "1g")
         return int(jvm.org.apache.spark.network.util.JavaUtils.byteStringAsBytes(text)) or None
 
+    @property
+    def reuses_processes(self) -> bool:
+        """Whether a Python process outlives its task."""
+        return str(self._conf.get("spark.python.worker.reuse", "true")).strip().lower() == "true"
+
     def broadcast_value(self, value: T) -> SharedValue[T]:
         return share_with_tasks(self._spark, value)
 
