@@ -9,9 +9,10 @@ from functools import partial
 from typing import Any
 
 from sparkdl._typing import Label
-from sparkdl.api.torch.modules import Adapted, import_network_and_loss
+from sparkdl.api.torch.modules import Adapted, find_factory, import_network_and_loss
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.data import DataSpec
+from sparkdl.nn.torch_types import is_torch_module
 
 
 class ModuleCache:
@@ -36,6 +37,9 @@ class ModuleCache:
         data, spec, classes, loss = self._arguments  # the loss of the settings has been converted already
         key = f"{settings.net!r} {settings.training.seed}"
         with self._lock:
+            # The search's own settings lack the searched arguments, without which a factory may build no module.
+            if self._imported and not is_torch_module(settings.net) and find_factory(settings.net, classes) is None:
+                return next(iter(self._imported.values()))
             if key not in self._imported:
                 self._imported[key] = self._import(data, spec, replace(settings, loss=loss), classes)
             return self._imported[key]

@@ -17,7 +17,7 @@ from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.binding import Signature, stack_columns
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
-from sparkdl.nn.torch.capture import FixedLengthError
+from sparkdl.nn.torch.capture import FixedLengthError, reject_torchscript
 from sparkdl.nn.torch.losses import computes_same_loss, create_token_loss, wrap_own_loss
 from sparkdl.nn.torch.modules import ImportedModule, import_for_inputs
 from sparkdl.tasks.registry import is_fallback_loss, rules_out_classes
@@ -37,6 +37,7 @@ def import_module(
         ConfigError: If the columns do not suit the arguments of `forward`.
         ValueError: If the module cannot be exported.
     """
+    reject_torchscript(module)
     declared = {name for name, kind in spec.columns.items() if isinstance(kind, PaddedTensor)}
     varying = {column.name for column in features if len(set(column.lengths)) > 1}
     if labels == features or scales_arrays(spec):  # an autoencoder's targets and a scaled array have one shape

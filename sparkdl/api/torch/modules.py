@@ -366,7 +366,7 @@ def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:
     """Return `net` if it is a PyTorch module, the module that it builds if it is a class or a factory, or else None."""
     if is_torch_module(net):
         return net
-    if (factory := _find_factory(net, classes)) is None:
+    if (factory := find_factory(net, classes)) is None:
         return None
     if (torch := sys.modules.get("torch")) is None:  # the factory may import PyTorch itself
         built = factory()
@@ -381,7 +381,7 @@ def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:
     return built if is_torch_module(built) else None
 
 
-def _find_factory(net: Any, classes: Sequence[Label] | None) -> Callable[[], Any] | None:
+def find_factory(net: Any, classes: Sequence[Label] | None) -> Callable[[], Any] | None:
     """Return a function that builds the network without the data, unless `net` is a builder that needs them."""
     config = getattr(net, "__self__", None)  # set if the builder is `ModelConfig.build_network`
     if not isinstance(config, ModelConfig):

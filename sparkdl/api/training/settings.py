@@ -316,7 +316,9 @@ def resolve_callbacks(value: object) -> tuple[Callback, ...]:
     callbacks = tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,)
     for callback in callbacks:
         if inspect.isclass(callback) or not hasattr(callback, "epoch_end"):
-            raise InvalidTypeError(f"callbacks must be Callback instances, such as EarlyStopping(); got {callback!r}.")
+            raise InvalidTypeError(
+                f"callbacks must be Callback instances of sparkdl, such as sparkdl.EarlyStopping(); got {callback!r}."
+            )
     return cast(tuple[Callback, ...], callbacks)
 
 

@@ -17,7 +17,7 @@ from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.operators.registry import Run
 from sparkdl.nn.torch.calling import list_tensors
-from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class
+from sparkdl.nn.torch.capture import UnsupportedModuleError, locate_class, reject_torchscript
 from sparkdl.nn.torch.comparing import NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
 from sparkdl.nn.torch.isolation import LOCK, Snapshot, isolate
 from sparkdl.nn.torch.lightning.predicting import Columns, build_adapter, count_rows, list_predict_steps
@@ -73,11 +73,7 @@ def follow_predict_step(module: Any, spec: Any) -> Any:
 @contextlib.contextmanager
 def prepare_module(module: Any, output: str | int | None, *, allows_training: bool) -> Iterator[Any]:
     """Yield a module that returns only `output`. Without `allows_training`, it is frozen in evaluation mode."""
-    if isinstance(module, torch.jit.ScriptModule):
-        raise UnsupportedModuleError(
-            "torch.export cannot capture TorchScript. Pass an instance of the original class, after "
-            "load_state_dict(scripted.state_dict()), or the file from torch.onnx.export(scripted, ..., dynamo=False)."
-        )
+    reject_torchscript(module)
 
     def call_and_select(_: Any, *args: Any, **kwargs: Any) -> Any:
         return _select_output(module(*args, **kwargs), output or 0)

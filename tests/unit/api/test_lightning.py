@@ -458,6 +458,14 @@ def test_search_passes_arguments_to_configure_optimizers():
     assert result.model.settings["optimizer.lr"].value == 0.3
 
 
+def test_search_takes_a_class_with_a_required_argument_or_a_factory():
+    required = derive(Classifier, __init__=lambda self, lr: Classifier.__init__(self, lr))
+    options = {"sampler": "grid", "training": {"epochs": 2, "batch_size": 16}, "on_trial": lambda _: None}
+    for net in (required, lambda lr=0.1, unused=0: Classifier(lr)):
+        result = search(ROWS, net, sparkdl.DataSpec(["x"], "y"), {"model.lr": [1e-9, 0.3]}, valid=ROWS, **options)
+        assert result.model.settings["optimizer.lr"].value == 0.3
+
+
 def test_search_of_a_release_resumes_without_the_step(tmp_path, monkeypatch):
     options = {"sampler": "grid", "training": {"epochs": 1}, "on_trial": lambda _: None, "folder": str(tmp_path)}
     arguments = ROWS, Classifier(), sparkdl.DataSpec(["x"], "y"), {"optimizer.lr": [0.1]}

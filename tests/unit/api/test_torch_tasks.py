@@ -10,6 +10,7 @@ import pytest
 from PIL import Image
 
 import sparkdl
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.errors import ConfigError
 
 torch = pytest.importorskip("torch")
@@ -228,3 +229,23 @@ def test_mean_applies_to_arrays_with_the_channels_first(mean, tmp_path):
     assert_trained_alike(model, module, lambda: F.l1_loss(module(x)[:, 0], torch.arange(6.0)))
     model.save(tmp_path / "model")
     np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(rows), module(x).detach(), atol=1e-4)
+
+
+def test_no_kernel_is_loaded_while_an_export_replaces_builtins():
+    from numba.core.compiler_lock import global_compiler_lock
+
+    class Watched(nn.Linear):
+        def forward(self, x):
+            if torch.compiler.is_exporting():
+                print(global_compiler_lock.is_locked(), file=log)
+            return super().forward(x)
+
+    log = io.StringIO()
+    fit(ROWS, Watched(4, 2), sparkdl.DataSpec(["x"], "y"))
+    assert set(log.getvalue().split()) == {str(are_kernels_enabled())}
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_torchscript_is_refused_by_name():
+    with pytest.raises(ValueError, match="TorchScript"):
+        fit(ROWS, torch.jit.script(nn.Linear(4, 2)), sparkdl.DataSpec(["x"], "y"))
