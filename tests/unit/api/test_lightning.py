@@ -245,7 +245,7 @@ def test_segmenter_keeps_iou_and_mask_files():
     assert "mean_iou" in model.evaluate(rows)
 
 
-def test_transformers_module_takes_the_batch_as_keywords():
+def test_transformers_module_takes_the_batch_as_keywords(caplog):
     transformers = pytest.importorskip("transformers")
 
     class Tuner(L.LightningModule):
@@ -273,6 +273,7 @@ def test_transformers_module_takes_the_batch_as_keywords():
     assert_trained_alike(
         model, module, lambda: module(input_ids=x, attention_mask=x > 0, labels=torch.tensor(rows.label))[0]
     )
+    assert not any("training_step" in warning for warning in list_warnings(caplog))
     assert len(model.model.net.outputs) == 1
     assert "accuracy" in model.evaluate(rows)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_flatten, tree_map
@@ -20,30 +20,45 @@ IN_PLACE = re.compile(r"\w*[^_]_|__(i(add|sub|mul|truediv|pow)|setitem)__")
 PLAIN = (int, float, str, slice, torch.SymInt, torch.SymFloat, torch.Size, torch.dtype, torch.device)
 
 
+class Operation(NamedTuple):
+    """A call of a function of PyTorch, with its flattened arguments and their structure."""
+
+    function: Any
+    structure: str
+    arguments: list[Any]
+    result: Any = None
+
+    @property
+    def key(self) -> tuple[Any, ...]:
+        """What is equal for calls with the same plain values and the very same tensors."""
+        return self.function, self.structure, *(repr(x) if isinstance(x, PLAIN) else id(x) for x in self.arguments)
+
+
 class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     """Records the operations within its block.
 
     Attributes:
-        calls: The arguments and the result of each distinct operation.
+        calls: The operations, in order.
         may_be_spoiled: Whether a replay has run a new operation in place, which may have changed a recorded result.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.calls: dict[Any, tuple[list[Any], Any]] = {}
+        self.calls: list[Operation] = []
+        self._results: dict[Any, list[Any]] = {}  # of a replay, by the key of their operation
         self.may_be_spoiled = False
         self._buffers: set[int] | None = None
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         arguments, structure = tree_flatten((args, kwargs or {}))
-        key = (function, str(structure), *(repr(x) if isinstance(x, PLAIN) else id(x) for x in arguments))
+        operation = Operation(function, str(structure), arguments)
         if (buffers := self._buffers) is None:
             result = function(*args, **kwargs or {})
             if list_tensors(result) or function is torch.Tensor.__setitem__:
-                self.calls.setdefault(key, (arguments, result))
+                self.calls.append(operation._replace(result=result))
             return result
-        if key in self.calls:
-            return self.calls[key][1]
+        if results := self._results.get(operation.key):
+            return results.pop(0) if len(results) > 1 else results[0]  # later operations know each result by its id
         args, kwargs = tree_map(lambda x: x.clone() if id(x) in buffers else x, (args, kwargs or {}))
         self.may_be_spoiled |= bool(kwargs.get("inplace") or IN_PLACE.fullmatch(getattr(function, "__name__", "")))
         return function(*args, **kwargs)
@@ -51,6 +66,10 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     @contextlib.contextmanager
     def replay(self, module: Any) -> Iterator[None]:
         """Reuse the recorded results within the block. Other operations get no gradient and change no buffer."""
+        # The keys are computed only now, because an export renames a symbolic size that it finds equal to another.
+        self._results = {}
+        for operation in self.calls:
+            self._results.setdefault(operation.key, []).append(operation.result)
         self._buffers = set(map(id, module.buffers()))
         saved = [(part._buffers, dict(part._buffers)) for part in module.modules()]
         with torch.no_grad(), self:
@@ -60,5 +79,5 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
     def list_weighted_results(self) -> list[Any]:
         """Return the results of the operations on parameters, in order."""
-        calls = self.calls.values()
-        return [y for xs, ys in calls if any(isinstance(x, torch.nn.Parameter) for x in xs) for y in list_tensors(ys)]
+        weighted = (call for call in self.calls if any(isinstance(x, torch.nn.Parameter) for x in call.arguments))
+        return [y for call in weighted for y in list_tensors(call.result)]

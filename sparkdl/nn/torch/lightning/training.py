@@ -209,7 +209,7 @@ class TrainingStep:
                 continue
             finally:
                 snapshot.restore()  # a model of transformers keeps the type of problem that its first labels imply
-            pairs[form] = sum(has_row_pairs(arguments, BATCH_SIZE) for arguments, _ in recording.calls.values())
+            pairs[form] = sum(has_row_pairs(call.arguments, BATCH_SIZE) for call in recording.calls)
         return min(pairs, key=pairs.__getitem__, default=None)
 
     def _note_failure(self, error: Exception, progress: int) -> None:
