@@ -393,6 +393,7 @@ _OPERATORS = nn.OperatorGraph(
 )
 LAYERS = [
     LayerCase("operator_graph", _OPERATORS, (3,)),
+    LayerCase("operator_graph-grouped", replace(_OPERATORS, groups_by_length=True), (3,)),
     LayerCase("dense", nn.Dense(4), (3,)),
     LayerCase("dense-no-bias", nn.Dense(4, bias=False), (3,)),
     LayerCase("dense-sequence", nn.Dense(2), _SEQUENCE),

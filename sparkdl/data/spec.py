@@ -166,8 +166,8 @@ class DataSpec:
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
             gets inputs of unit scale.
         standardize: After scaling, subtract the training mean and divide by the standard deviation.
-        mean: Known mean after scaling, instead of `standardize`: one value, or one per channel. The channels are the
-            last axis, or else the first one of (C, H, W).
+        mean: Known mean of each channel after scaling, instead of `standardize`. The channels are the last axis, or
+            else the first one of (C, H, W). A flat array also takes one value.
         std: Known standard deviation of each channel. Required with `mean`.
         standardize_target: Train on standardized regression targets. Predictions and metrics keep the original units.
             Applies to losses such as MSE, with an unbounded output layer and at most 100 targets.

@@ -237,9 +237,14 @@ def lacks_label(spec: DataSpec) -> bool:
     return spec.label is None and task is not None and task.needs_label_column
 
 
+def declares_values(spec: DataSpec) -> bool:
+    """Return whether `spec` declares that the label holds real values."""
+    return spec.target == "values"
+
+
 def rules_out_classes(spec: DataSpec) -> bool:
     """Return whether `spec` declares that the label holds values or tags, and not one class per row."""
-    return spec.target == "values" or bool(spec.tags) or spec.task_name == MULTILABEL.name
+    return declares_values(spec) or bool(spec.tags) or spec.task_name == MULTILABEL.name
 
 
 def takes_classes(loss: Loss | None) -> bool:
@@ -250,6 +255,11 @@ def takes_classes(loss: Loss | None) -> bool:
 def takes_values(loss: object) -> bool:
     """Return whether a built-in loss or loss class takes regression or multi-label targets instead of classes."""
     return getattr(loss, "target", None) == "values"
+
+
+def takes_logits(loss: Loss) -> bool:
+    """Return whether the predictions of a loss, built-in or not, are probabilities."""
+    return loss.from_logits
 
 
 def applies_activation(loss: Loss) -> bool:

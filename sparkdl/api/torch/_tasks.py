@@ -14,7 +14,15 @@ from sparkdl.errors import ConfigError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import GraphLoss, Loss, OperatorGraph
 from sparkdl.nn.losses.graph_probing import prefers_true_class, takes_binary_logits
-from sparkdl.tasks.registry import MULTILABEL, REGRESSION, choose_task, rules_out_classes
+from sparkdl.tasks.registry import (
+    MULTILABEL,
+    REGRESSION,
+    choose_task,
+    declares_values,
+    rules_out_classes,
+    takes_classes,
+    takes_logits,
+)
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +71,7 @@ def describe_step_loss(
     is_needed = needs_probabilities(spec, labels, settings.metrics)
     if labels[0].is_mask or (step.reads_labels and not is_regression):
         described = _keep_task(described, spec, labels, imported, is_needed or spec.declares_classification or None)
-    if (is_needed and not described.from_logits) or (settings.metrics and not described.comparable):
+    if (is_needed and not takes_logits(described)) or (settings.metrics and not described.comparable):
         raise ConfigError(f"Its predictions, of shape {shape} per row, do not suit the labels or metrics.")
     return described
 
@@ -90,23 +98,24 @@ def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: A
     count = math.prod(loss.target_shape)
     if labels[0].is_mask:
         return choose_task(spec, None).adopt_mask_loss(loss, spec, gives_probabilities=activation is not None)
-    if spec.target == "values":
+    if declares_values(spec):
         return loss
-    if loss.target != "classes" and count == 1 < size and len(shape) == 1 and prefers_true_class(loss, size):
+    is_unknown = imported.own_loss is not None or not takes_classes(loss)
+    if is_unknown and count == 1 < size and len(shape) == 1 and prefers_true_class(loss, size):
         if imported.own_loss is None and is_declared is False:
             log.warning(RAW_OUTPUTS, "classes")
             return loss
         loss = replace(loss, target="classes", link="softmax", from_logits=True, comparable=True)
-    if loss.target == "classes":
+    if takes_classes(loss):
         return replace(loss, link="identity") if activation == "softmax" else loss
     if size != count:
         return loss
     has_bits = all(label.element != "float" for label in labels)
     has_entropy = any(step.operator == "binary_cross_entropy" for step in cast(OperatorGraph, loss.graph).steps)
-    takes_probabilities = activation == "sigmoid" and (is_declared or has_bits or has_entropy or loss.from_logits)
+    takes_probabilities = activation == "sigmoid" and (is_declared or has_bits or has_entropy or takes_logits(loss))
     if not (takes_probabilities or takes_binary_logits(loss)):
         return loss
-    if is_declared is False and not loss.from_logits:
+    if is_declared is False and not takes_logits(loss):
         log.warning(RAW_OUTPUTS, "labels of 0 and 1")
         return loss
     has_classes = is_declared and size == 1 and not rules_out_classes(spec)

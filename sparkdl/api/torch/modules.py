@@ -40,7 +40,7 @@ from sparkdl.nn.torch_types import is_lightning_module, is_torch_module, list_ov
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
-from sparkdl.tasks.registry import choose_task, is_fallback_loss, predicts_probabilities, takes_classes
+from sparkdl.tasks.registry import choose_task, is_fallback_loss, predicts_probabilities, takes_classes, takes_logits
 from sparkdl.train.metrics import AUC, Accuracy
 
 log = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ def import_network_and_loss(
     if is_foreign_loss(settings.loss):
         labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})
         loss = convert_loss(settings.loss, spec, labels, classes)
-        gives_values = isinstance(loss, FunctionLoss) and not (takes_classes(loss) or loss.from_logits)
+        gives_values = isinstance(loss, FunctionLoss) and not (takes_classes(loss) or takes_logits(loss))
         if gives_values and needs_probabilities(spec, (), settings.metrics):
             raise ConfigError(
                 "The loss function of a classifier must take class indices; got one that does not. If it takes one "

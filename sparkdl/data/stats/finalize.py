@@ -204,9 +204,9 @@ def build_channel_normalizer(
     spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape
 ) -> Preprocess:
     """Create the preprocessing for known per-channel means and standard deviations."""
-    if len(mean) == 1 and shape:  # one value for all entries
-        mean *= shape[-1]
-        std *= shape[-1]
+    if len(mean) == len(shape) == 1:  # one value for all entries of a flat array
+        mean *= shape[0]
+        std *= shape[0]
     means = np.array(mean, np.float64)
     stds = np.array(std, np.float64)
     if shape[-1:] == (len(mean),):

@@ -221,11 +221,12 @@ def test_autoencoder_takes_a_loss_of_several_outputs():
 
 @pytest.mark.parametrize("mean", [[0.4], [0.2, 0.4, 0.6]])
 def test_mean_applies_to_arrays_with_the_channels_first(mean, tmp_path):
-    module = nn.Sequential(nn.Conv2d(3, 1, (4, 5)), nn.Flatten())
-    rows = pd.DataFrame({"x": IMAGES.flatten(1).tolist(), "y": np.arange(6.0)})
-    spec = sparkdl.DataSpec(["x"], "y", shape=(3, 4, 5), mean=mean, std=mean)
+    images = IMAGES[:, : len(mean)]
+    module = nn.Sequential(nn.Conv2d(len(mean), 1, (4, 5)), nn.Flatten())
+    rows = pd.DataFrame({"x": images.flatten(1).tolist(), "y": np.arange(6.0)})
+    spec = sparkdl.DataSpec(["x"], "y", shape=(len(mean), 4, 5), mean=mean, std=mean)
     model = fit(rows, module, spec, loss=nn.L1Loss())
-    x = IMAGES / torch.tensor(mean).view(-1, 1, 1) - 1
+    x = images / torch.tensor(mean).view(-1, 1, 1) - 1
     assert_trained_alike(model, module, lambda: F.l1_loss(module(x)[:, 0], torch.arange(6.0)))
     model.save(tmp_path / "model")
     np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(rows), module(x).detach(), atol=1e-4)

@@ -24,10 +24,8 @@ onnx = pytest.importorskip("onnx")
 onnxruntime = pytest.importorskip("onnxruntime")
 nn = torch.nn
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning"),  # of PyTorch's exporters
-]
+EXPORTER_WARNINGS = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+pytestmark = [pytest.mark.long, EXPORTER_WARNINGS]
 
 X = np.random.default_rng(0).normal(size=(12, 4)).astype(np.float32)
 VECTORS = pd.DataFrame({"x": list(X)})
