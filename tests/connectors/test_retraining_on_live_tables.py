@@ -69,7 +69,10 @@ def open_job(spark, tmp_path_factory):
     return restore
 
 
-@in_rotation(phase=draw_cases(PHASES, 6), kind=("delta", "iceberg"), action=("append", "delete", "compact"))
+# Each case takes a quarter of a minute. The contract of other writers runs all pairs, without the connectors.
+@in_rotation(
+    expands=False, phase=draw_cases(PHASES, 6), kind=("delta", "iceberg"), action=("append", "delete", "compact")
+)
 def test_a_command_succeeds_or_reports_a_conflict(open_job, phase, kind, action):
     check_command(open_job(kind), *phase, action, may_conflict=True)
 

@@ -14,11 +14,12 @@ from tests.support.draws import GRID
 __all__ = ["in_rotation"]
 
 
-def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
+def in_rotation(rounds: int = 1, *, expands: bool = True, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
 
     Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id,
-    and keeps its marks. SPARKDL_GRID draws the partners, and SPARKDL_GRID=all runs every pair of values.
+    and keeps its marks. SPARKDL_GRID draws the partners, and SPARKDL_GRID=all runs every pair of values,
+    unless `expands` is False.
     """
     leading, *others = ([as_param(value) for value in values] for values in axes.values())
     assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"
@@ -29,7 +30,7 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
         for i, first in enumerate(leading)
         for turn in range(rounds)
     ]
-    if GRID == "all":
+    if GRID == "all" and expands:
         combinations = cover_pairs([leading, *others])
     cases = []
     for params in combinations:
