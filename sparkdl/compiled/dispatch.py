@@ -98,6 +98,18 @@ def use_numpy_in_thread() -> Iterator[None]:
         _numpy_threads.discard(threading.get_ident())
 
 
+@contextmanager
+def pause_compiler() -> Iterator[None]:
+    """Import numba if kernels are used, and keep other threads from compiling or loading a kernel within the block."""
+    if not are_kernels_enabled():
+        yield
+        return
+    from numba.core.compiler_lock import global_compiler_lock
+
+    with global_compiler_lock:
+        yield
+
+
 def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Decorate a NumPy function so that its compiled version runs when compiled kernels are enabled.
 

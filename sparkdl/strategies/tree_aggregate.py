@@ -126,7 +126,7 @@ class DriverSteps(StepRunner):
 
     def evaluate(self, params: Array) -> Array:
         metrics = self._loop.task.evaluation_metrics
-        nbytes = 8 * metrics.accumulator_size if metrics.functions else 0  # their rows may outweigh the gradient
+        nbytes = 8 * metrics.accumulator_size if metrics.function_metrics else 0  # their rows may outweigh the gradient
         depth = choose_tree_depth(len(self._shards.handles), nbytes, self._backend.max_result_bytes)
         return self._sum_over_shards(evaluate_shard, params, self._evaluation_pace, depth).finalize_sums().metrics
 

@@ -276,7 +276,7 @@ class FitSpec:
     def evaluated_counts(self) -> tuple[int, ...]:
         """The rows of each shard that an epoch evaluates. Without validation rows, functions get the training rows."""
         info = self.info
-        return info.train_counts if self.metrics.functions and not info.valid_rows else info.valid_counts
+        return info.train_counts if self.metrics.function_metrics and not info.valid_rows else info.valid_counts
 
     @cached_property
     def evaluation_metrics(self) -> MetricSet:

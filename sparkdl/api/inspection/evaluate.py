@@ -41,7 +41,7 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     targets = tuple(map(str, scorer.targets)) if len(scorer.targets) > 1 else ()
     metrics = bind_functions(metrics, scorer.data.classes)
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
-    size = metric_set.accumulator_size + MAX_VALUES * len(metric_set.functions)
+    size = metric_set.accumulator_size + MAX_VALUES * len(metric_set.function_metrics)
     sums, excluded = sum_over_data_shards(scorer, data, functools.partial(sum_metrics, metric_set), size, workers)
     metric_set = replace(metric_set, rows=int(sums[2]) + excluded)  # the third sum counts the evaluated rows
     for warning in metric_set.list_warnings(scorer.data.evaluation_spec.weight is not None):

@@ -296,9 +296,10 @@ def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Colum
     task = choose_task(spec, None)
     if labels and (shape := task.find_mask_shape(spec, features[0].shape, labels[0].shape)) is not None:
         labels = [labels[0]._replace(element="int64", shape=shape, is_mask=True)]
-    if not labels and not task.copies_features:
+    targets = features if task.copies_features else labels
+    if not targets:
         raise ConfigError('A PyTorch module needs targets; got no label. Name one, or set task="autoencoder".')
-    return features, features if task.copies_features else labels
+    return features, targets
 
 
 def _warn_of_padded_labels(loss: Loss | None, features: Sequence[Column], labels: Sequence[Column]) -> None:

@@ -12,12 +12,12 @@ import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 from torch._subclasses import FakeTensor
 
-from sparkdl.compiled.dispatch import are_kernels_enabled
+from sparkdl.compiled.dispatch import pause_compiler
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.operators.guards import ROWS, Guard, iter_leaves
 from sparkdl.nn.operators.program import Argument
@@ -186,7 +186,8 @@ def _export(source: Source, calls_eval: bool) -> Capture:
     wrapper = _Wrapper(source, calls_eval)
     snapshot = Snapshot(module, *source.watched)
     try:
-        with _pause_numba(), simplify_torch(), skip_recurrence(), _silence_torch():
+        # An export replaces built-ins such as `len`, which numba could not work with in another thread.
+        with pause_compiler(), simplify_torch(), skip_recurrence(), _silence_torch():
             program = torch.export.export(wrapper, (examples,), dynamic_shapes=(dynamic,), strict=False)
     except UnsupportedModuleError:
         raise
@@ -288,15 +289,6 @@ def _reject_custom_gradients(outputs: Sequence[Any]) -> None:
                 f"The module uses the torch.autograd.Function {cls.__name__}, whose backward pass cannot be exported. "
                 f"{GRADIENT_REMEDY}{locate_class(cls)}"
             )
-
-
-def _pause_numba() -> contextlib.AbstractContextManager[Any]:
-    """Keep other threads from importing numba or loading a kernel, which fails while an export replaces built-ins."""
-    if not are_kernels_enabled():  # this imports numba
-        return contextlib.nullcontext()
-    from numba.core.compiler_lock import global_compiler_lock
-
-    return cast(contextlib.AbstractContextManager[Any], global_compiler_lock)
 
 
 def reject_torchscript(module: Any) -> None:

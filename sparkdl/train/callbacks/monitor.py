@@ -69,7 +69,7 @@ def get_metric_direction(monitor: str, mode: MonitorMode = "auto") -> int:
 
 def require_known_direction(metrics: MetricSet, monitor: str | None, mode: str | None) -> None:
     """Raise ConfigError if a function's direction would be guessed from the start of its name, as for `f1_loss`."""
-    for function in metrics.functions:
+    for function in metrics.function_metrics:
         is_known = function.is_from_sklearn or function.name in HIGHER_IS_BETTER + LOWER_IS_BETTER
         if mode == "auto" and not is_known and monitor in (function.name, f"val_{function.name}"):
             raise ConfigError(f'mode="auto" cannot infer the direction of {monitor!r}. Set mode="min" or "max".')

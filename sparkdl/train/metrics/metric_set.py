@@ -233,7 +233,7 @@ class MetricSet:
         return self._accumulator_end_offsets[-1]
 
     @cached_property
-    def functions(self) -> list[FunctionMetric]:
+    def function_metrics(self) -> list[FunctionMetric]:
         """The metric functions, with room for `rows` rows even if that exceeds their limit."""
         is_tagged = self.loss.target == "values" and self.loss.from_logits
         options: dict[str, Any] = {"kind": "tags" if is_tagged else self.loss.target}
@@ -251,7 +251,7 @@ class MetricSet:
 
     def list_warnings(self, is_weighted: bool) -> Iterator[str]:
         """Yield warnings about metrics that are left out, or that may not measure what the user expects."""
-        for function in self.functions:
+        for function in self.function_metrics:
             yield from function.list_warnings(function.kind != "values", is_weighted)
             if function.rows > function.max_rows:
                 yield (
@@ -430,7 +430,7 @@ class MetricSet:
                     (f"{metric.name}/{name}", self._configure_metric_from_loss(metric, i), i)
                     for i, name in enumerate(self.targets)
                 ]
-        return [*entries, *((f.name, f, None) for f in self.functions if 0 < f.rows <= f.max_rows)]
+        return [*entries, *((f.name, f, None) for f in self.function_metrics if 0 < f.rows <= f.max_rows)]
 
     @cached_property
     def _quantile_levels(self) -> tuple[float, ...]:
