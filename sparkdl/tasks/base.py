@@ -254,7 +254,7 @@ class Task(TaskLifecycle, ABC):
         return None
 
     def adopt_mask_loss(self, loss: GraphLoss, spec: DataSpec, *, gives_probabilities: bool) -> Loss:
-        """Return an imported loss of whole masks as a loss of this task, or raise ConfigError if it is none."""
+        """Adapt a PyTorch loss of whole masks to this task. Raise ConfigError if the loss does not suit the task."""
         return loss
 
     def name_prompts(self, data: DataInfo) -> dict[str, str]:

@@ -253,7 +253,7 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
 
 
 def resolve_mask_loss(spec: DataSpec, loss: Any) -> Any:
-    """Convert the loss that `resolve_label` has left to a PyTorch module, if the network has turned out to be none."""
+    """Convert the loss of a segmentation to a loss per pixel, for a network that is not a PyTorch module."""
     return resolve_position_loss(spec, loss) if spec.has_masks else loss
 
 

@@ -78,7 +78,7 @@ def _to_list(value: Any) -> list[Any]:
 def _follow_optimizer(
     module: Any, settings: FitSettings, strategy: Strategy, unused: list[str]
 ) -> tuple[FitSettings, list[str]]:
-    """Use the module's optimizer, and its scheduler unless the settings have one. Append what is left to `unused`."""
+    """Add the module's optimizer and scheduler to settings that lack them. List the ignored parts in `unused`."""
     if not getattr(module, "automatic_optimization", True):
         raise ConfigError("the module uses manual optimization")
     if get_traits(strategy).is_full_batch:

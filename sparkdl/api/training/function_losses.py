@@ -95,7 +95,7 @@ def resolve_position_loss(spec: DataSpec, loss: Any) -> Loss:
 
 
 def takes_whole_masks(loss: Any, classes: int) -> bool:
-    """Return whether a loss is neither a standard one for classes nor a NumPy function of the pixels (M, classes)."""
+    """Return whether a loss takes whole masks, as a Dice loss does, instead of the logits of single pixels."""
     if not callable(loss) or isinstance(loss, Loss | type):
         return False
     try:

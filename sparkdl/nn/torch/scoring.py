@@ -1,4 +1,4 @@
-"""Preparing a trained module for an import that scores rows, and verifying the predictions of that import."""
+"""Prepare a trained PyTorch module for export, and check that the exported graph predicts the same."""
 
 from __future__ import annotations
 

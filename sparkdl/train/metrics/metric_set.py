@@ -234,7 +234,7 @@ class MetricSet:
 
     @cached_property
     def function_metrics(self) -> list[FunctionMetric]:
-        """The metric functions, with room for `rows` rows even if that exceeds their limit."""
+        """The metrics that are functions, each sized to collect `rows` rows, even if that exceeds its row limit."""
         is_tagged = self.loss.target == "values" and self.loss.from_logits
         options: dict[str, Any] = {"kind": "tags" if is_tagged else self.loss.target}
         options |= {"quantiles": len(self._quantile_levels), "rows": self.rows * self._positions_per_row}
