@@ -16,12 +16,10 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ[_name] = "1"
 
 import multiprocessing
-import re
 import statistics
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -30,6 +28,7 @@ import torch
 
 import sparkdl
 from bench.importers._torch_modules import WORKLOADS
+from bench.support.memory import read_megabytes, reset_peak
 from bench.support.report import Row, arguments, report
 from sparkdl.ops.norm import channel_sum
 
@@ -83,12 +82,6 @@ def train_with_torch(name: str, should_continue: Callable[[], bool], is_channels
             return
 
 
-def read_megabytes(field: str) -> float:
-    """Return this process's current ("VmRSS") or peak ("VmHWM") resident memory."""
-    (kib,) = re.findall(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text(encoding="utf-8"))
-    return int(kib) / 1024
-
-
 def serve(pipe: Connection, name: str, mode: str) -> None:
     """Train, and after each step send its CPU time and its peak memory, and wait."""
     torch.manual_seed(0)
@@ -101,7 +94,7 @@ def serve(pipe: Connection, name: str, mode: str) -> None:
         nonlocal started
         pipe.send((time.process_time() - started, read_megabytes("VmHWM") - before_mb))
         answer: bool = pipe.recv()
-        Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")  # resets the peak
+        reset_peak()
         started = time.process_time()
         return answer
 
