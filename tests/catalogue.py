@@ -413,6 +413,7 @@ LAYERS = [
     LayerCase("conv2d-stride-dilation", nn.Conv2D(3, 2, stride=(2, 3), dilation=(3, 2), padding=2), _IMAGE),
     LayerCase("conv2d-groups-stride", nn.Conv2D(6, 3, stride=2, groups=2, bias=False), _IMAGE),
     LayerCase("conv2d-depthwise-wide", nn.Conv2D(16, 3, stride=(2, 1), groups=16), (6, 5, 16)),
+    LayerCase("conv2d-depthwise-5x5", nn.Conv2D(18, 5, groups=18), (3, 6, 18)),
     LayerCase("conv2d-reflect", nn.Conv2D(3, 3, stride=(2, 1), padding_mode="reflect"), _IMAGE),
     LayerCase(
         "conv2d-replicate", nn.Conv2D(4, 3, padding=((2, 0), (3, 1)), groups=2, padding_mode="replicate"), _IMAGE

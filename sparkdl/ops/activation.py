@@ -9,6 +9,22 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
+from sparkdl.ops.elementwise import hard_swish
+
+# The activations that kernels can apply to their results. A kernel receives the position in this tuple.
+FUSED_ACTIVATIONS = (None, "relu", "relu6", "hard_swish", "silu", "sigmoid")
+
+
+@dispatch_to("sparkdl.ops.fast.activation")
+def activate_in_place(x: Array, activation: str | None) -> Array:
+    """Apply one of the `FUSED_ACTIVATIONS` to x in place, and return x."""
+    if activation in ("relu", "relu6"):
+        np.clip(x, 0, 6 if activation == "relu6" else None, out=x)
+    elif activation == "silu":
+        x *= sigmoid(x)
+    elif activation is not None:
+        x[...] = {"hard_swish": hard_swish, "sigmoid": sigmoid}[activation](x)
+    return x
 
 
 @dispatch_to("sparkdl.ops.fast.activation")

@@ -49,10 +49,7 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
     W.
     """
     if _is_depthwise(W.shape, groups):
-        y = depthwise_conv2d(x, W[:, :, 0], win)
-        if b is not None:
-            y += b
-        return y
+        return depthwise_conv2d(x, W[:, :, 0], win, bias=b)
     if win == POINTWISE and groups == 1 and x.dtype == W.dtype:
         return matmul(x.reshape(-1, x.shape[3]), W[0, 0], bias=b).reshape(*x.shape[:3], W.shape[3])
     y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)

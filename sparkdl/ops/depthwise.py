@@ -12,18 +12,26 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops import window
+from sparkdl.ops.activation import activate_in_place
 from sparkdl.ops.scratch import iter_batch_slices
 
 BLOCK_ELEMENTS = 1 << 17  # output elements per block
 
 
 @dispatch_to("sparkdl.ops.fast.depthwise")
-def depthwise_conv2d(x: Array, filters: Array, win: window.Window) -> Array:
-    """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), in the filters' dtype."""
+def depthwise_conv2d(
+    x: Array, filters: Array, win: window.Window, *, bias: Array | None = None, activation: str | None = None
+) -> Array:
+    """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), in the filters' dtype.
+
+    Then add the bias (C,) and apply one of the `FUSED_ACTIVATIONS`.
+    """
     y = np.empty((len(x), *win.out_size((x.shape[1], x.shape[2])), x.shape[3]), filters.dtype)
     for block, views in _iter_windows(x, y.shape, win):
         np.einsum("nhwijc,ijc->nhwc", views, filters, out=y[block])
-    return y
+    if bias is not None:
+        y += bias
+    return activate_in_place(y, activation)
 
 
 @dispatch_to("sparkdl.ops.fast.depthwise")

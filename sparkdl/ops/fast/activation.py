@@ -8,21 +8,39 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, Real2, float32_kernel, kernel, supports_dtypes
+from sparkdl.compiled import Real, Real1, Real2, float32_kernel, inline, kernel, supports_dtypes
+from sparkdl.compiled.kernels import Pointer, subroutine
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
     get_pointer,
     load_vector,
+    multiply_add,
     prefer_widest_vectors,
     select_if_greater,
     store_vector,
 )
+from sparkdl.ops.activation import FUSED_ACTIVATIONS
 from sparkdl.ops.fast import elementary
 from sparkdl.ops.fast.elementary import HALF, ONE, ZERO
 from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
 THREE = np.float32(3)
+RELU, RELU6, HARD_SWISH, SILU, SIGMOID = range(1, len(FUSED_ACTIVATIONS))
+
+
+def can_fuse(x: Array, activation: str | None) -> bool:
+    """Return whether kernels can apply an activation in the dtype of x. Their exponential has single precision."""
+    return x.dtype == np.float32 or FUSED_ACTIVATIONS.index(activation) < SILU
+
+
+def activate_in_place(x: Array, activation: str | None) -> Any:
+    """Apply one of the `FUSED_ACTIVATIONS` to x in place, and return x."""
+    if not supports_dtypes(x) or not x.flags.carray or not can_fuse(x, activation):
+        return NotImplemented
+    if activation is not None:
+        _activate(x.reshape(-1), FUSED_ACTIVATIONS.index(activation), x.reshape(-1))
+    return x
 
 
 def relu(x: Array, out: Array | None = None) -> Any:
@@ -170,6 +188,40 @@ def _run_elementwise(compute: Callable[..., None], x: Array, *others: Any) -> An
     operands = [each.ravel() if isinstance(each, np.ndarray) else each for each in others]
     compute(x.ravel(), *operands, y.reshape(-1))
     return y
+
+
+@inline
+def _clip_vector(v: Any, high: float) -> Any:
+    """Limit a SIMD vector to the range from 0 to `high`, propagating NaN."""
+    zero = fill_vector(v, 0)
+    v = select_if_greater(zero, v, zero, v)
+    return select_if_greater(v, fill_vector(v, high), fill_vector(v, high), v)
+
+
+@inline
+def activate_vector(v: Any, activation: int) -> Any:
+    """Apply the activation at a position of `FUSED_ACTIVATIONS` to a SIMD vector."""
+    if activation >= SILU:
+        gate = elementary.sigmoid_of_vector(v)
+        return v * gate if activation == SILU else gate
+    if activation == HARD_SWISH:
+        return v * _clip_vector(multiply_add(v, fill_vector(v, 1 / 6), fill_vector(v, 0.5)), 1.0)
+    return _clip_vector(v, 6.0 if activation == RELU6 else np.inf) if activation else v
+
+
+@subroutine
+def activate_span(x: Pointer, count: int, activation: int, y: Pointer) -> None:
+    """Apply `activate_vector` to `count` values. y may be x."""
+    whole = count - count % count_lanes(x) if activation == SILU else 0
+    for i in range(0, whole, count_lanes(x)):
+        store_vector(y + i, activate_vector(load_vector(x + i), SILU))
+    for i in range(whole, count, count_lanes(x)):
+        store_vector(y + i, activate_vector(load_vector(x + i, count - i), activation), count - i)
+
+
+@kernel
+def _activate(x: Real1, activation: int, y: Real1) -> None:
+    activate_span(get_pointer(x), x.size, activation, get_pointer(y))
 
 
 @kernel

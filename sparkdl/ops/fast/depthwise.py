@@ -1,8 +1,8 @@
 """Numba kernels for depthwise convolution and both of its gradients, vectorized over channels.
 
-Along each image axis, a convolution relates an input position, a filter position and an output position. Each of the
-three results sums the products of two of these arrays for every position in the third, so the kernels compute them
-from index tables. The tables leave out the padding. The usual 3x3 filters have faster kernels of their own.
+A band of image rows is copied into planes, one per SIMD vector of channels, with columns of zeros as padding.
+Register tiles then slide along the planes without bounds checks. The last vector overlaps the one before it, so it
+needs no mask.
 """
 
 from __future__ import annotations
@@ -13,142 +13,194 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Index2, Real1, Real4, kernel, supports_dtypes
-from sparkdl.compiled.emitter import BYTES
-from sparkdl.compiled.simd import count_lanes, get_pointer
-from sparkdl.compiled.tiles import build_row_loop_intrinsic, build_tile_intrinsic
-from sparkdl.ops.fast._depthwise3x3 import add_filter_grad_3x3, convolve_3x3
-from sparkdl.ops.fast.products import AVX512
+from sparkdl.compiled import Index1, Index2, Real1, Real3, Real4, inline, kernel, supports_dtypes
+from sparkdl.compiled.emitter import BYTES, has_avx512
+from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, prefetch, store_vector
+from sparkdl.compiled.tiles import build_row_loop_intrinsic
+from sparkdl.ops.activation import FUSED_ACTIVATIONS
+from sparkdl.ops.fast.activation import activate_span, can_fuse
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
-INPUT, FILTER, OUTPUT = range(3)
-# The size of a tile, whose images share each load of the filter.
-IMAGES = 4
-VECTORS = 2 if AVX512 else 1
+BAND_BYTES = 1 << 17  # the planes stay in the L2 cache
+AHEAD = 1024  # elements between the copied position and the prefetched one
 
-_sum_four_vectors, _sum_two_vectors = (build_tile_intrinsic(1, n, whole=True, lanewise=True) for n in (4, 2))
-_sum_masked_vector = build_tile_intrinsic(1, 1, lanewise=True)
-_filter_whole_vectors = build_row_loop_intrinsic((IMAGES, 1), VECTORS, whole=True, lanewise=True)
-_filter_masked_vector = build_row_loop_intrinsic((IMAGES, 1), 1, lanewise=True)
+_HEIGHTS = (10, 5, 4, 3, 2, 1) if has_avx512() else (5, 4, 3, 2, 1)
+_sum_products = build_row_loop_intrinsic(_HEIGHTS, 1, whole=True, lanewise=True)
 
 
-def depthwise_conv2d(x: Array, filters: Array, win: Window) -> Any:
-    """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), in the filters' dtype."""
-    return _compute_output_or_grad(x, filters[None], (x.shape[1], x.shape[2]), win, (INPUT, FILTER, OUTPUT))
-
-
-def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
-    """Compute the gradient of the depthwise filters, shape (kh, kw, C)."""
-    return _compute_output_or_grad(x, dy, (x.shape[1], x.shape[2]), win, (INPUT, OUTPUT, FILTER))
+def depthwise_conv2d(
+    x: Array, filters: Array, win: Window, *, bias: Array | None = None, activation: str | None = None
+) -> Any:
+    """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), add the bias and apply the activation."""
+    if not _are_supported(x, filters) or filters.shape[:2] != win.kernel or not can_fuse(x, activation):
+        return NotImplemented
+    size = (x.shape[1], x.shape[2])
+    y = allocate_aligned((len(x), *win.out_size(size), x.shape[3]), x.dtype)
+    columns = (win.pads[1][0], 1, win.stride[1], win.dilation[1])
+    _filter_images(x, filters, win, _list_row_terms(size, win, False), columns, y, bias, activation)
+    return y
 
 
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Any:
     """Compute the input gradient of a depthwise convolution, shape (N, *size, C)."""
-    return _compute_output_or_grad(dy, filters[None], (size[0], size[1]), win, (OUTPUT, FILTER, INPUT))
-
-
-def _compute_output_or_grad(a: Array, b: Array, size: Pair, win: Window, roles: tuple[int, int, int]) -> Any:
-    """Compute one of a depthwise convolution's three arrays (input, filter, output) from the other two.
-
-    `roles` says which of the three a, b and the result are. `size` is the height and width of the convolution's input.
-    """
-    sizes = size, win.kernel, win.out_size(size)
-    if not supports_dtypes(a, b) or (a.shape[1:3], b.shape[1:3]) != (sizes[roles[0]], sizes[roles[1]]):
+    size = (size[0], size[1])
+    if not _are_supported(dy, filters) or (dy.shape[1:3], filters.shape[:2]) != (win.out_size(size), win.kernel):
         return NotImplemented
-    shape, over_batch = (*sizes[roles[2]], a.shape[3]), roles[2] == FILTER
-    if a.shape[3] != b.shape[3] or (over_batch and len(a) != len(b)):
+    dx = allocate_aligned((len(dy), *size, dy.shape[3]), dy.dtype)
+    # Along a row, this is a convolution with the mirrored filter, after zeros are put between the columns of dy.
+    columns = (win.dilated_kernel_size[1] - 1 - win.pads[1][0], win.stride[1], 1, win.dilation[1])
+    _filter_images(dy, filters[:, ::-1], win, _list_row_terms(size, win, True), columns, dx)
+    return dx
+
+
+def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
+    """Compute the gradient of the depthwise filters, shape (kh, kw, C)."""
+    size = (x.shape[1], x.shape[2])
+    if not _are_supported(x, dy) or dy.shape[:3] != (len(x), *win.out_size(size)):
         return NotImplemented
-    out = np.zeros((1, *shape), a.dtype) if over_batch else allocate_aligned((len(a), *shape), a.dtype)
-    a = np.ascontiguousarray(a)
-    b = np.ascontiguousarray(b)
-    (top, _), (left, _) = win.pads
-    is_3x3 = win.kernel == (3, 3) and win.dilation == (1, 1) and win.stride in ((1, 1), (2, 2))
-    is_3x3 = is_3x3 and a.size > 0 and b.size > 0 and (AVX512 or a.shape[3] * a.itemsize % (BYTES // 2) == 0)
-    if is_3x3 and roles[2] == OUTPUT:
-        convolve_3x3(a, b[0], win.stride[0], top, left, out)
-    elif is_3x3 and over_batch:
-        add_filter_grad_3x3(a, b, win.stride[0], top, left, out[0])
-    elif is_3x3 and win.stride == (1, 1):
-        convolve_3x3(a, np.ascontiguousarray(b[0, ::-1, ::-1]), 1, 2 - top, 2 - left, out)
-    else:
-        rows, cols = (_list_operand_indices_per_output(size, win, axis, roles) for axis in range(2))
-        if over_batch:
-            _add_filter_grad(a, b, rows, cols, out)
-        else:
-            _apply_filter(a, b, rows, cols, np.zeros(a.shape[3], a.dtype), out)
-    return out[0] if over_batch else out
+    columns = (win.pads[1][0], 1, win.stride[1], win.dilation[1])
+    planes = _allocate_planes(x, win, columns, dy.shape[2])
+    sums = np.zeros((*win.kernel, len(planes), planes.shape[3]), x.dtype)
+    geometry = np.array((*columns, win.pads[0][0], win.stride[0], win.dilation[0]), np.int64)
+    _add_filter_grad(np.ascontiguousarray(x), np.ascontiguousarray(dy), geometry, planes, sums)
+    dfilters = sums.reshape(*win.kernel, -1)[:, :, : x.shape[3]]
+    dfilters[:, :, -planes.shape[3] :] = sums[:, :, -1].copy()
+    return dfilters
+
+
+def _are_supported(images: Array, other: Array) -> bool:
+    has_channels = other.shape[-1] == images.shape[3] >= BYTES // images.itemsize
+    return supports_dtypes(images, other) and has_channels and images.size > 0 and other.size > 0
+
+
+def _filter_images(
+    x: Array, filters: Array, win: Window, rows: Array, columns: Any, y: Array, bias: Any = None, activation: Any = None
+) -> None:
+    """Write the filtered images to y. `columns` holds the left padding, the spacing, the stride and the dilation."""
+    planes = _allocate_planes(x, win, columns, y.shape[2])
+    bias = np.zeros(x.shape[3], x.dtype) if bias is None else np.ascontiguousarray(bias, x.dtype)
+    x = np.ascontiguousarray(x)
+    kind = FUSED_ACTIVATIONS.index(activation)
+    _apply_filters(x, np.ascontiguousarray(filters), bias, kind, rows, np.array(columns, np.int64), planes, y)
+
+
+def _allocate_planes(x: Array, win: Window, columns: Any, out_width: int) -> Array:
+    """Return zeros (vectors, rows, columns, lanes) for a band of x that is at least twice as high as a window."""
+    window_height, window_width = win.dilated_kernel_size
+    lanes = BYTES // x.itemsize
+    vectors = -(-x.shape[3] // lanes)
+    # With odd sizes, the planes start in different cache sets.
+    width = ((out_width - 1) * columns[2] + window_width) | 1
+    height = min(x.shape[1], max(2 * window_height, BAND_BYTES // (vectors * width * BYTES))) | 1
+    planes = allocate_aligned((vectors, height, width, lanes), x.dtype)
+    planes.fill(0)
+    return planes
 
 
 @functools.lru_cache(maxsize=1024)
-def _list_operand_indices_per_output(size: Pair, win: Window, axis: int, roles: tuple[int, int, int]) -> Array:
-    """Build the index table of result[i] = sum_k a[a0 + k da] * b[b0 + k db] along one image axis.
+def _list_row_terms(size: Pair, win: Window, is_gradient: bool) -> Array:
+    """List the image rows and filter rows whose products make each row of the output, or of the input gradient.
 
-    Row i is (number of terms, a0, b0, da, db). `roles` says which of the convolution's input, filter and output the
-    arrays a, b and result are.
+    A row of the table holds the number of products, the first image row and filter row, and the steps of both.
     """
-    lengths = size[axis], win.kernel[axis], win.out_size(size)[axis]
-    tap, out = np.indices(lengths[1:]).reshape(2, -1)
-    pixel = out * win.stride[axis] - win.pads[axis][0] + tap * win.dilation[axis]
-    terms = np.stack((pixel, tap, out), axis=1)[(pixel >= 0) & (pixel < size[axis])][:, roles]
-    table = np.zeros((lengths[roles[2]], 5), np.int64)
+    out, tap = np.indices((win.out_size(size)[0], win.kernel[0])).reshape(2, -1)
+    pixel = out * win.stride[0] - win.pads[0][0] + tap * win.dilation[0]
+    terms = np.stack((out, tap, pixel) if is_gradient else (pixel, tap, out), axis=1)[(pixel >= 0) & (pixel < size[0])]
+    terms = terms[np.argsort(terms[:, 0])]
+    table = np.zeros((size[0] if is_gradient else win.out_size(size)[0], 5), np.int64)
     for position, row in enumerate(table):
         if len(factors := terms[terms[:, 2] == position, :2]):
-            row[:] = len(factors), *factors[0], *(factors[:2][-1] - factors[0])
+            row[:] = len(factors), *factors[0], *(factors[1] - factors[0] if len(factors) > 1 else (1, 1))
     return table
 
 
-@kernel
-def _apply_filter(a: Real4, b: Real4, row_terms: Index2, col_terms: Index2, zeros: Real1, out: Real4) -> None:
-    n, height, width, c = a.shape
-    lanes = count_lanes(a)
-    a_size = height * width * c
-    out_size = len(row_terms) * len(col_terms) * c
-    addend = (get_pointer(zeros), 0, 0)
-    for image in range(0, n, IMAGES):
-        images = min(IMAGES, n - image)
-        k = 0
-        while k < c:  # a few channels of the filter and of the images stay in the L1 cache
-            is_whole = c - k >= VECTORS * lanes
-            for h in range(len(row_terms)):
-                row = get_pointer(row_terms) + 5 * h
-                a_row = get_pointer(a) + (image * a_size + row[1] * width * c + k)
-                b_row = get_pointer(b) + (row[2] * b.shape[2] * c + k)
-                for w in range(len(col_terms)):
-                    col = get_pointer(col_terms) + 5 * w
-                    left = (a_row, col[1] * c, a_size, row[3] * width * c, col[3] * c)
-                    right = (b_row, col[2] * c, row[4] * b.shape[2] * c, col[4] * c)
-                    result = (get_pointer(out), image * out_size + (h * len(col_terms) + w) * c + k, out_size)
-                    if is_whole:
-                        _filter_whole_vectors(left, right, result, addend, (row[0], col[0]), images, c - k)
-                    else:
-                        _filter_masked_vector(left, right, result, addend, (row[0], col[0]), images, c - k)
-            k += VECTORS * lanes if is_whole else lanes
-
-
-@kernel
-def _add_filter_grad(x: Real4, dy: Real4, row_terms: Index2, col_terms: Index2, out: Real4) -> None:
-    n, height, width, c = x.shape
+@inline
+def _copy_rows(x: Any, image: int, first: int, stop: int, top: int, columns: Any, planes: Any) -> None:
+    """Copy the rows `first` to `stop` of an image into planes that start at its row `top`."""
+    _, height, width, c = x.shape
+    vectors, plane_height, plane_width, _ = planes.shape
     lanes = count_lanes(x)
-    for image in range(n):  # one partial sum per image limits the rounding error
-        k = 0
-        while k < c:
-            vectors = 4 if c - k >= 4 * lanes else 2 if c - k >= 2 * lanes else 1
-            for h in range(len(row_terms)):
-                row = get_pointer(row_terms) + 5 * h
-                x_row = get_pointer(x) + ((image * height + row[1]) * width * c + k)
-                dy_row = get_pointer(dy) + ((image * dy.shape[1] + row[2]) * dy.shape[2] * c + k)
-                for w in range(len(col_terms)):
-                    col = get_pointer(col_terms) + 5 * w
-                    if not row[0] * col[0]:  # in a small image, this tap meets only padding
-                        continue
-                    left = (x_row, col[1] * c, 0, row[3] * width * c, col[3] * c)
-                    right = (dy_row, col[2] * c, row[4] * dy.shape[2] * c, col[4] * c)
-                    total = (get_pointer(out), (h * len(col_terms) + w) * c + k, 0)
-                    if vectors == 4:
-                        _sum_four_vectors(left, right, total, total, (row[0], col[0]), c - k)
-                    elif vectors == 2:
-                        _sum_two_vectors(left, right, total, total, (row[0], col[0]), c - k)
-                    else:
-                        _sum_masked_vector(left, right, total, total, (row[0], col[0]), c - k)
-            k += vectors * lanes
+    for h in range(first, stop):
+        for w in range(width):
+            column = columns[0] + w * columns[1]
+            if 0 <= column < plane_width:
+                source = get_pointer(x) + ((image * height + h) * width + w) * c
+                target = get_pointer(planes) + ((h - top) * plane_width + column) * lanes
+                for v in range(vectors):
+                    prefetch(source + (v * lanes + AHEAD))
+                    values = load_vector(source + min(v * lanes, c - lanes))
+                    store_vector(target + v * plane_height * plane_width * lanes, values)
+
+
+@kernel
+def _apply_filters(
+    x: Real4, filters: Real3, bias: Real1, activation: int, rows: Index2, columns: Index1, planes: Real4, y: Real4
+) -> None:
+    n, out_height, out_width, c = y.shape
+    vectors, plane_height, plane_width, _ = planes.shape
+    taps = filters.shape[1]
+    is_dense = columns[2] == columns[3] == 1
+    lanes = count_lanes(x)
+    pitch = plane_width * lanes
+    for image in range(n):
+        top = copied = 0  # the planes hold the rows from `top` to `copied`
+        for h in range(out_height):
+            count, first, first_tap, step, tap_step = rows[h]
+            if count:
+                stop = first + (count - 1) * step + 1
+                if first < top or stop > top + plane_height:
+                    top = copied = first
+                _copy_rows(x, image, copied, stop, top, columns, planes)
+                copied = max(copied, stop)
+            target = get_pointer(y) + (image * out_height + h) * out_width * c
+            for v in range(vectors):
+                k = min(v * lanes, c - lanes)
+                start = (v * plane_height + first - top) * pitch
+                pixels = (get_pointer(planes), start, columns[2] * lanes, step * pitch, columns[3] * lanes)
+                adjacent = (get_pointer(planes), start, lanes, step * pitch, lanes)
+                weights = (get_pointer(filters), first_tap * taps * c + k, tap_step * taps * c, c)
+                result = (target, k, c)
+                addend = (get_pointer(bias), k, 0)
+                # With constant sizes, LLVM unrolls the loops and loads each pixel once for all of its products.
+                if is_dense and taps == 3 and count == 3:
+                    _sum_products(adjacent, weights, result, addend, (3, 3), out_width, c)
+                elif is_dense and taps == 5:
+                    _sum_products(adjacent, weights, result, addend, (count, 5), out_width, c)
+                elif is_dense and taps == 7:
+                    _sum_products(adjacent, weights, result, addend, (count, 7), out_width, c)
+                elif taps == 3:
+                    _sum_products(pixels, weights, result, addend, (count, 3), out_width, c)
+                else:
+                    _sum_products(pixels, weights, result, addend, (count, taps), out_width, c)
+            if activation:
+                activate_span(target, out_width * c, activation, target)
+
+
+@kernel
+def _add_filter_grad(x: Real4, dy: Real4, geometry: Index1, planes: Real4, sums: Real4) -> None:
+    """Add to `sums` (kh, kw, vectors, lanes). One partial sum per band limits the rounding error."""
+    n, out_height, out_width, c = dy.shape
+    vectors, plane_height, plane_width, _ = planes.shape
+    kh, kw, _, _ = sums.shape
+    _, _, column_stride, column_dilation, padding, stride, dilation = geometry
+    lanes = count_lanes(x)
+    pitch = plane_width * lanes
+    span = (kh - 1) * dilation + 1
+    band = out_height if plane_height >= x.shape[1] else (plane_height - span) // stride + 1
+    for image in range(n):
+        for first in range(0, out_height, band):
+            stop = min(first + band, out_height)
+            top = max(0, first * stride - padding)
+            _copy_rows(x, image, top, min(x.shape[1], (stop - 1) * stride - padding + span), top, geometry, planes)
+            for v in range(vectors):
+                k = min(v * lanes, c - lanes)
+                for i in range(kh):
+                    offset = i * dilation - padding
+                    low = max(first, -(offset // stride))
+                    count = max(0, min(stop, (x.shape[1] - 1 - offset) // stride + 1) - low)
+                    start = (v * plane_height + low * stride + offset - top) * pitch
+                    steps = (column_dilation * lanes, stride * pitch, column_stride * lanes)
+                    grads = (get_pointer(dy), (image * out_height + low) * out_width * c + k, out_width * c, c)
+                    total = (get_pointer(sums), (i * kw * vectors + v) * lanes, vectors * lanes)
+                    _sum_products((get_pointer(planes), start, *steps), grads, total, total, (count, out_width), kw, c)

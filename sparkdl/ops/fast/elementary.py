@@ -19,6 +19,7 @@ from sparkdl.compiled.simd import (
     raise_two_to,
     round_vector,
     select_if_greater,
+    sum_of_elements,
 )
 
 MIN_EXPONENT, MAX_EXPONENT = np.float32(-87.33), np.float32(88.02)
@@ -31,6 +32,10 @@ T0, T1, T2 = np.float32(-5.70498872745e-3), np.float32(2.06390887954e-2), np.flo
 T3, T4, SMALL = np.float32(1.33314422036e-1), np.float32(-3.33332819422e-1), np.float32(0.625)
 L1, L2, L3 = np.float32(1 / 3), np.float32(1 / 5), np.float32(1 / 7)
 L4, L5, L6 = np.float32(1 / 9), np.float32(1 / 11), np.float32(1 / 13)
+# 2^-r for |r| <= 1/2, with a relative error of 1e-7
+P0, P1, P2, P3, P4 = np.array(
+    [-1.32186725e-03, 9.67169794e-03, -5.55089295e-02, 2.40222380e-01, -6.93146856e-01], np.float32
+)
 ZERO, HALF, ONE, TWO = np.float32(0), np.float32(0.5), np.float32(1), np.float32(2)
 
 
@@ -63,6 +68,23 @@ def _exp_of_vector(x: Any) -> Any:
 def _reciprocal_of_vector(x: Any) -> Any:
     """Compute 1 / x for a SIMD vector."""
     return divide_vectors(fill_vector(x, 1), x)
+
+
+@inline
+def sigmoid_of_vector(x: Any) -> Any:
+    """Compute 1 / (1 + e^-x) for a float32 SIMD vector. Kernels for float64 can contain the call, which gives NaN."""
+    if not isinstance(sum_of_elements(x), np.float32):  # decided during compilation
+        return fill_vector(x, np.nan)
+    least = fill_vector(x, -128 / LOG2_E)  # 2^128 is infinite, so the result is 0
+    greatest = fill_vector(x, -MIN_EXPONENT)
+    x = select_if_greater(least, x, least, x)
+    x = select_if_greater(x, greatest, greatest, x)
+    k = round_vector(x * fill_vector(x, -LOG2_E))
+    r = multiply_add(x, fill_vector(x, LOG2_E), k)
+    y = fill_vector(x, P0)
+    for coefficient in (P1, P2, P3, P4, ONE):
+        y = multiply_add(y, r, fill_vector(x, coefficient))
+    return _reciprocal_of_vector(multiply_add(y, raise_two_to(k), fill_vector(x, 1)))
 
 
 @inline

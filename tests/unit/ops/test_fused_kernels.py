@@ -15,11 +15,21 @@ from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.inputs import Input, Inputs
-from sparkdl.ops.activation import gate_by_silu, gate_by_silu_grad, gate_halves, gate_halves_grad, relu
+from sparkdl.ops import depthwise
+from sparkdl.ops.activation import (
+    FUSED_ACTIVATIONS,
+    activate_in_place,
+    gate_by_silu,
+    gate_by_silu_grad,
+    gate_halves,
+    gate_halves_grad,
+    relu,
+)
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.embedding import scatter_columns
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.softmax import gather_log_softmax, gather_log_softmax_grad
+from sparkdl.ops.window import Window
 from sparkdl.optim.blocks import divide_and_compute_norm
 
 BLOCK = [nn.Residual(nn.Sequential([nn.Conv2D(20, 1), nn.BatchNorm(), nn.ReLU(), nn.Conv2D(20, 1)])), nn.ReLU()]
@@ -116,6 +126,36 @@ def test_a_partial_vector_is_stored_without_touching_its_neighbors(dtype):
         with use_compiled_kernels(True):
             relu(x[:count], out=around[16:-16])
         assert around.tolist() == [*[-1] * 16, *x[:count], *[-1] * 16]
+
+
+@pytest.mark.parametrize("activation", FUSED_ACTIVATIONS)
+def test_depthwise_kernels_match_numpy_for_random_windows(activation, monkeypatch):
+    monkeypatch.setattr("sparkdl.ops.fast.depthwise.BAND_BYTES", 0)  # several bands per image
+    rng = np.random.default_rng(FUSED_ACTIVATIONS.index(activation))
+
+    def compute():
+        return (
+            depthwise.depthwise_conv2d(x, filters, win, bias=filters[0, 0], activation=activation),
+            depthwise.depthwise_grad_data(dy, filters, size, win),
+            depthwise.depthwise_grad_weights(x, dy, win),
+        )
+
+    for _ in range(12):
+        kernel, stride, dilation, size = (tuple(rng.integers(1, stop, 2).tolist()) for stop in (8, 4, 3, 30))
+        win = Window(kernel, stride, dilation, tuple(map(tuple, rng.integers(-1, 6, (2, 2)).tolist())))
+        if min(win.out_size(size)) > 0:
+            x, filters, dy = draw(2, *size, 21), draw(*kernel, 21), draw(2, *win.out_size(size), 21)
+            assert_kernels_match_numpy(compute)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("activation", FUSED_ACTIVATIONS)
+def test_fused_activations_keep_their_relative_precision_and_nan(activation, dtype):
+    x = np.array([np.nan, -1e30, -200, 200, 1e30, *np.arange(-80, 80, 0.625)], dtype)
+    with use_compiled_kernels(False):
+        expected = activate_in_place(x.astype(np.float64), activation)
+    with use_compiled_kernels(True):
+        np.testing.assert_allclose(activate_in_place(x, activation), expected, 30 * np.finfo(dtype).eps, 1e-37)
 
 
 def test_silu_gate_matches_numpy():
