@@ -61,7 +61,7 @@ def step_row(spark: SparkSession) -> Row:
 
             def ours() -> None:
                 with backend.share(run.params) as params:
-                    fn = partial(_compute_gradient, shared, params, 0, run.step % task.steps_per_epoch)
+                    fn = partial(_compute_gradient, shared, 0, run.step % task.steps_per_epoch, (params, None, None))
                     part = backend.tree_aggregate(shards, fn, PartialResult.add_in_place, 1)
                 apply_update(task, run, StepVector.wrap_array(task.model.layout, part.vec))
 

@@ -9,11 +9,10 @@ from sparkdl.defaults.versions import VersionTable
 
 
 class BalanceRules(NamedTuple):
-    """The limits for token balancing: minimum training rows, minimum rows per update, and maximum feature bytes."""
+    """The limits for token balancing: minimum training rows and minimum rows per update."""
 
     least_rows: float = math.inf
     least_batch: int = 64
-    most_bytes: int = 256 << 20
 
 
 BALANCE = VersionTable(BalanceRules(), {10: {"least_rows": 1000}})

@@ -1,7 +1,7 @@
 """The strategy that runs `core.tree_aggregate`.
 
 If the workers share negatives, an earlier job of each step brings their embeddings to the driver, which computes the
-loss.
+loss. If they divide minibatches by tokens, a job before each block of steps brings the block's rows.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import StepGradient
 from sparkdl.train.step import negatives
+from sparkdl.train.step.relay import RowRelay, read_block, receive_rows
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,8 @@ DRIVER_BYTES_PER_S = 120e6
 STAGE_S = 0.1
 
 _T = TypeVar("_T")
-_StepInputs = tuple[BroadcastRef[Array], BroadcastRef[list[Array]] | None]  # the weights, and `dz` by shard
+# The weights, the rows if they are divided by tokens, and `dz` by shard.
+_StepInputs = tuple[BroadcastRef[Array], BroadcastRef[Array] | None, BroadcastRef[list[Array]] | None]
 
 
 @add_spare_property
@@ -154,29 +156,37 @@ class _TreeAggregateTrainer(DriverSteps):
         self._update_task = divide_orthogonalization(loop.task)
         self._gathers_negatives = shares_negatives(loop.task.model.loss) and parts > 1
         self._compared: Array | None = None  # the metric sums of the step, if the driver computes its loss
+        self._relay = RowRelay(loop.task, functools.partial(self._gather_block, AdaptiveTimeout(options.timeout_s)))
 
     def step(self, epoch: int, index: int) -> StepResult:
         compute = functools.partial(_compute_gradient, self._task, epoch, index)
-        embed = functools.partial(_embed_rows, self._task, epoch, index)
         update = functools.partial(self._update, time.perf_counter())
-        broadcast = functools.partial(self._broadcast, embed)
+        broadcast = functools.partial(self._broadcast, epoch, index)
         return tree_aggregate.step(self._loop.run.params, broadcast, compute, self._sum_gradients, update)
 
+    def _gather_block(self, pace: AdaptiveTimeout, epoch: int, index: int) -> list[Array]:
+        task = self._task
+        return self._gather(lambda shard: read_block(get_cached_shard_worker(task.value, shard), epoch, index), pace)
+
     @contextmanager
-    def _broadcast(self, embed: Callable[..., Array], params: Array) -> Iterator[_StepInputs]:
-        """Broadcast the weights. With shared negatives, also broadcast the gradients of the rows' embeddings."""
+    def _broadcast(self, epoch: int, index: int, params: Array) -> Iterator[_StepInputs]:
+        """Broadcast the weights, any rows that are divided by tokens, and any gradients of shared negatives."""
         loop = self._loop
         with loop.time_phase("job"), loop.save_if_failing(), ExitStack() as stack:
+            divided = self._relay.divide_step(epoch, index)
             with loop.time_phase("broadcast"):
                 weights = stack.enter_context(self._backend.share(params))
+                rows = None if divided is None else stack.enter_context(self._backend.share(divided))
             dz = None
             if self._gathers_negatives:
-                parts = self._gather(functools.partial(embed, weights), self._pace)
+                parts = self._gather(
+                    functools.partial(_embed_rows, self._task, epoch, index, (weights, rows, None)), self._pace
+                )
                 with np.errstate(all="ignore"):
                     whole, self._compared = negatives.compare_rows(loop.task.metrics, np.concatenate(parts))
-                by_shard = np.split(whole, np.cumsum([len(rows) for rows in parts[:-1]]))
+                by_shard = np.split(whole, np.cumsum([len(part) for part in parts[:-1]]))
                 dz = stack.enter_context(self._backend.share(by_shard))
-            yield weights, dz
+            yield weights, rows, dz
 
     def _sum_gradients(self, compute: Callable[[ShardHandle], PartialResult]) -> PartialResult:
         plus = functools.partial(_add_gradients, self._task)
@@ -233,18 +243,17 @@ def choose_tree_depth(num_partitions: int, nbytes: int, max_driver_bytes: int | 
 def _compute_gradient(
     task: BroadcastRef[FitSpec], epoch: int, step: int, inputs: _StepInputs, shard: ShardHandle
 ) -> PartialResult:
-    params, dz = inputs
-    own = get_cached_shard_worker(task.value, shard)
+    params, rows, dz = inputs
+    own = receive_rows(get_cached_shard_worker(task.value, shard), rows and rows.value)
     own.negatives = negatives.NegativeExchange(dz=None if dz is None else dz.value[shard.part])
     worker = wrap_if_virtual_workers_enabled(own)
     compute = worker.compute_transient_sums if isinstance(worker, ShardWorker) else worker.compute_gradient_sums
     return PartialResult.compute_and_measure_usage(shard.part, lambda: compute(params.value, epoch, step))
 
 
-def _embed_rows(
-    task: BroadcastRef[FitSpec], epoch: int, step: int, params: BroadcastRef[Array], shard: ShardHandle
-) -> Array:
-    worker = get_cached_shard_worker(task.value, shard)
+def _embed_rows(task: BroadcastRef[FitSpec], epoch: int, step: int, inputs: _StepInputs, shard: ShardHandle) -> Array:
+    params, rows, _ = inputs
+    worker = receive_rows(get_cached_shard_worker(task.value, shard), rows and rows.value)
     batches = [worker.load_training_batch(index, epoch) for index in worker.rows.get_minibatch_indices(epoch, step)]
     return negatives.embed_rows(
         task.value.model, params.value, batches, worker.create_forward_context(epoch, step, None)

@@ -11,7 +11,6 @@ from typing import Any, Literal, cast
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
-from sparkdl.data.shards.balance import SharedRows
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
@@ -208,7 +207,7 @@ class FitSpec:
         divisor: Gives the number by which the gradient sums of a step are divided.
         step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
         update_settings: The learning rate and the batch size for retraining, if that uses another optimizer.
-        shared_rows: A copy of all training rows, if the workers divide each minibatch by tokens.
+        balances_tokens: Whether the workers divide each minibatch by tokens, instead of by shards.
         masks_by_sample: Whether a transformer's dropout masks follow from the sample, instead of from the worker.
 
     Raises:
@@ -229,7 +228,7 @@ class FitSpec:
     divisor: Divisor = field(default=Divisor(), kw_only=True, repr=False)
     step_offset: int = field(default=0, kw_only=True, repr=False)
     update_settings: tuple[float, int] | None = field(default=None, kw_only=True, repr=False)
-    shared_rows: SharedRows | None = field(default=None, kw_only=True, repr=False, compare=False)
+    balances_tokens: bool = field(default=False, kw_only=True, repr=False)
     masks_by_sample: bool = field(default=False, kw_only=True, repr=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 

@@ -16,7 +16,7 @@ from sparkdl._stopping import StopRequest
 from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._collapse import check_loss_cannot_collapse
-from sparkdl.api.training.balance import has_large_batches, share_rows
+from sparkdl.api.training.balance import can_balance, has_large_batches
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, awaits_refit
@@ -289,8 +289,7 @@ def train_on_shards(
     with retain_arrays(backend, task.model.constants):
         task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
         task = add_divisor(task, shards, backend)
-        task = replace(task, masks_by_sample=has_large_batches(task))
-        task = share_rows(task, strategy, shards, backend)
+        task = replace(task, masks_by_sample=has_large_batches(task), balances_tokens=can_balance(task, strategy))
         first_step = run.step
         nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
         loop = TrainingLoop(task, run, callbacks, checkpoints, growth=growth)

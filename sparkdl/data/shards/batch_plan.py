@@ -70,19 +70,18 @@ class BatchPlan:
         Returns:
             One array of row indices per step, relative to `start`. An array may be empty.
         """
-        position, row = self._compute_shuffled_row_positions(start, stop, epoch)
-        order = np.argsort(position)
-        bounds = np.searchsorted(position[order], self.batch_size * np.arange(1, self.steps + 1))
-        return np.split(row[order], bounds)[: self.steps]
+        position, row = self.shuffle_rows(start, stop, epoch)
+        bounds = np.searchsorted(position, self.batch_size * np.arange(1, self.steps + 1))
+        return np.split(row, bounds)[: self.steps]
 
     @property
     def _max_steps_per_epoch(self) -> int:
         return -(-self.rows // self.batch_size)
 
-    def _compute_shuffled_row_positions(self, start: int, stop: int, epoch: int) -> tuple[Array, Array]:
+    def shuffle_rows(self, start: int, stop: int, epoch: int) -> tuple[Array, Array]:
         """Find where one worker's rows, with global indices in [start, stop), fall in an epoch's shuffled order.
 
-        Return the positions in that order and the matching row indices, relative to `start`.
+        Return the ascending positions in that order and the matching row indices, relative to `start`.
         """
         n = self.rows
         strata = 1 << (min(self.batch_size, n, MAX_STRATA).bit_length() - 1)
@@ -101,7 +100,9 @@ class BatchPlan:
             own = (row >= 0) & (row < stop - start)
             positions.append(position[own])
             rows.append(row[own])
-        return np.concatenate(positions), np.concatenate(rows)
+        position = np.concatenate(positions)
+        order = np.argsort(position)
+        return position[order], np.concatenate(rows)[order]
 
 
 def _build_bit_reversal_permutation(n: int) -> Array:

@@ -8,13 +8,13 @@ from functools import cached_property
 from itertools import pairwise
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo, encode_out_of_fold
-from sparkdl.data.shards.balance import SharedRows
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.memory_limit import limit_cache_bytes
-from sparkdl.data.shards.shard import Decode, RawRowArrays, Shard, ShardFileInfo, ShardHandle
+from sparkdl.data.shards.shard import Decode, RawRowArrays, Shard, ShardFileInfo, ShardHandle, shard_batch_to_arrays
 from sparkdl.data.vision.payloads import PayloadDecoder
 
 Batch = tuple[Array, Array, Array | None]
@@ -42,6 +42,9 @@ class ShardReader:
         self._is_out_of_fold = out_of_fold
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
         self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
+        self.shared_rows: pa.RecordBatch = (
+            None  # the current step's rows from all shards, if they are divided by tokens
+        )
 
     @classmethod
     def from_batches(cls, info: DataInfo, train: Batch, valid: Batch) -> ShardReader:
@@ -90,9 +93,15 @@ class ShardReader:
         rows = self._train_shard.gather(index)
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
 
-    def read_shared_batch(self, shared: SharedRows, index: Array) -> Batch:
-        """Read and preprocess the training rows with these indices in the whole dataset."""
-        return self._preprocess(shared.gather(index)) if len(index) else self._make_empty_batch()
+    def read_stored_rows(self, index: Array) -> pa.RecordBatch:
+        """Read the training rows with these indices (N,) in the shard, in their storage format."""
+        return self._train_shard.copy_record_batch(index)
+
+    def read_shared_batch(self, index: Array) -> Batch:
+        """Preprocess the rows with these indices (N,) in `shared_rows`."""
+        if not len(index):
+            return self._make_empty_batch()
+        return self._preprocess(shard_batch_to_arrays(self.shared_rows.take(index)))
 
     def read_augmented_batch(self, index: Array, augment: Decode) -> Batch:
         """Read training rows, let `augment` decode and change their features and labels, and preprocess them."""

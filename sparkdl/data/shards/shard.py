@@ -163,6 +163,11 @@ class Shard(AbstractContextManager["Shard"]):
         """
         return self._gather(index)
 
+    def copy_record_batch(self, index: Array) -> pa.RecordBatch:
+        """Copy the rows with these indices (N,), of which there is at least one, in their storage format."""
+        columns = self._copy_columns(self._order[index].astype(np.int64), self._schema.names)
+        return pa.record_batch([_to_arrow(columns[field.name], field.type) for field in self._schema], self._schema)
+
     def _gather(self, index: Array, without: tuple[str, ...] = (), decode: Decode | None = None) -> RawRowArrays:
         """Copy rows, except for the stored columns in `without`: "x" (features) or "v" (variable-length bytes)."""
         if not self._batches:
@@ -173,9 +178,18 @@ class Shard(AbstractContextManager["Shard"]):
         """Copy the rows at these positions (N,) in the file. `decode` replaces the plain decoding of the payloads."""
         if self._decoder.image is not None and "x" not in without:
             without = ()  # the payloads are the features
+        out = self._copy_columns(position, [name for name in self._batches[0] if name not in ("h", *without)])
+        if "x" in without:
+            x, y = self._decoder._replace(image=None).decode(np.empty((len(position), 0)), out["y"])
+            return RawRowArrays(x, y, out.get("w"))
+        x = out["x"] if self._record is None else self._record.records_to_matrix(out["x"])
+        x = out["v"] if self._decoder.image else attach_variable_length_bytes(x, out.get("v"))
+        x, y = (decode or PayloadDecoder.decode)(self._decoder, x, out["y"])
+        return RawRowArrays(x, y, out.get("w"))
+
+    def _copy_columns(self, position: Array, names: list[str]) -> dict[str, Array]:
         file_order = np.argsort(position)
         bounds = np.searchsorted(position[file_order], self._starts)
-        names = [name for name in self._batches[0] if name not in ("h", *without)]
         out = {name: _allocate_like(self._batches[0][name], len(position)) for name in names}
         parts = [(i, file_order[bounds[i] : bounds[i + 1]]) for i in np.flatnonzero(np.diff(bounds)).tolist()]
         faults = _count_disk_faults() if self._extents else None
@@ -189,13 +203,7 @@ class Shard(AbstractContextManager["Shard"]):
             for name, target in out.items():
                 target[destinations] = _take_rows(self._batches[i][name], rows)
             self._release_memory_pages(i)
-        if "x" in without:
-            x, y = self._decoder._replace(image=None).decode(np.empty((len(position), 0)), out["y"])
-            return RawRowArrays(x, y, out.get("w"))
-        x = out["x"] if self._record is None else self._record.records_to_matrix(out["x"])
-        x = out["v"] if self._decoder.image else attach_variable_length_bytes(x, out.get("v"))
-        x, y = (decode or PayloadDecoder.decode)(self._decoder, x, out["y"])
-        return RawRowArrays(x, y, out.get("w"))
+        return out
 
     def _prefetch(self, batch_index: int, rows: Array, names: Iterable[str]) -> None:
         assert isinstance(self._file, WindowReader)
@@ -239,6 +247,7 @@ class Shard(AbstractContextManager["Shard"]):
         with open_shard_file(piece, is_whole) as self._file:
             for batch, shift in read_batches(self._file):
                 self._record = parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
+                self._schema = batch.schema
                 self._decoder = PayloadDecoder.from_schema(batch.schema)
                 columns = batch_to_columns(batch)
                 hashes.append(columns["h"].copy())  # a view would keep the whole batch in memory
@@ -342,6 +351,12 @@ def _allocate_like(column: Any, rows: int) -> Array:
     if isinstance(column, pa.Array):
         return np.empty(rows, object)
     return np.empty((rows, *column.shape[1:]), column.dtype)
+
+
+def _to_arrow(values: Array, arrow_type: pa.DataType) -> pa.Array:
+    if values.dtype.hasobject:
+        return pa.array(values, arrow_type)
+    return pa.Array.from_buffers(arrow_type, len(values), [None, pa.py_buffer(values)])
 
 
 def _take_rows(column: Any, rows: Array) -> Array:

@@ -33,7 +33,7 @@ def serialize_rows(rows: pa.RecordBatch) -> bytes:
     return sink.getvalue().to_pybytes()  # type: ignore[no-any-return]
 
 
-def deserialize_rows(data: pa.Buffer) -> pa.RecordBatch:
+def deserialize_rows(data: pa.Buffer | Array) -> pa.RecordBatch:
     """Restore a block of shard rows, with its original feature dtype, from the output of `serialize_rows`."""
     rows = pa.ipc.open_stream(data).read_next_batch()
     dtype, shape = _get_feature_dtype_and_count(rows)

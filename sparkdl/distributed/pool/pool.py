@@ -16,8 +16,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-import numpy as np
-
 from sparkdl._stopping import get_stop_request
 from sparkdl._typing import Array
 from sparkdl.backends.base import Backend, Shards, WorkerStart, get_job_error
@@ -30,7 +28,7 @@ from sparkdl.distributed.driver.launch import NOTICE_S
 from sparkdl.distributed.driver.supervisor import WRITE_S
 from sparkdl.distributed.failure import FailureEvidence, RankFailure
 from sparkdl.distributed.pool.jobs import MAX_FAILURES, WorkerJob, WorkerJobs
-from sparkdl.distributed.pool.protocol import CHUNK_BYTES, GRADIENT, READ, VALIDATE, WRITE, Work
+from sparkdl.distributed.pool.protocol import BLOCK, CHUNK_BYTES, GRADIENT, READ, VALIDATE, WRITE, Work
 from sparkdl.distributed.pool.schedule import Member, WorkQueue, plan_copies
 from sparkdl.distributed.pool.worker import run_worker
 from sparkdl.distributed.protocol.messages import Message, MessageKind
@@ -113,9 +111,9 @@ class WorkerPool:
         self._members: dict[Member, WorkerJob] = {}
         self._copies: list[_Copy] = []
         self._copying: dict[Member, _Copy] = {}  # the workers that have been asked to read or write a chunk
-        self._params: Array = np.empty(0)
+        self._arrays: dict[str, Array] = {}
         self._version = 0
-        self._snapshot: Array | None = None
+        self._snapshot: dict[str, Array] | None = None
         self._up_to_date: set[Member] = set()
         self._versions: dict[Member, int] = {}
         self._last_error: Exception | None = None
@@ -128,9 +126,9 @@ class WorkerPool:
         """Whether all submitted work has a result."""
         return self._queue.is_empty
 
-    def publish(self, params: Array, version: int) -> None:
-        """Use these weights for the work that starts from now on. Call it again after changing them."""
-        self._params = params
+    def publish(self, params: Array, version: int, rows: Array | None = None) -> None:
+        """Use these weights, and any divided rows, for the work that starts from now on. Call it after each change."""
+        self._arrays = {"params": params} if rows is None else {"params": params, "rows": rows}
         self._version = version
         self._snapshot = None
         self._up_to_date.clear()
@@ -292,7 +290,7 @@ class WorkerPool:
             self._lose(job, TrainingError(f"{job.name} was lost: {data['reason']}"))
         elif job.member is not None and kind in (READ, WRITE):
             self._advance_copy(self._copying.pop(job.member), message)
-        elif job.member is not None and kind in (GRADIENT, VALIDATE):
+        elif job.member is not None and kind in (GRADIENT, VALIDATE, BLOCK):
             return self._accept_result(job.member, message)
         return None
 
@@ -390,11 +388,11 @@ class WorkerPool:
                 self._jobs.send(job, Message(work.kind, work._asdict(), self._take_new_weights(member)))
 
     def _take_new_weights(self, member: Member) -> dict[str, Array]:
-        """Return the arrays to send with a worker's next request: the weights, unless it has them."""
+        """Return the arrays to send with a worker's next request: the weights and rows, unless it has them."""
         if member in self._up_to_date:
             return {}
-        if self._snapshot is None:
-            self._snapshot = self._params.copy()  # they are sent while the next update changes the original
+        if self._snapshot is None:  # the weights are sent while the next update changes the original
+            self._snapshot = {name: array.copy() for name, array in self._arrays.items()}
         self._up_to_date.add(member)
         self._versions[member] = self._version
-        return {"params": self._snapshot}
+        return self._snapshot

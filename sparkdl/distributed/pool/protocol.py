@@ -15,15 +15,17 @@ CHUNK_BYTES = 4 << 20  # shard files are copied in pieces of this size
 # The kinds of request. The answer has the same kind.
 GRADIENT = "gradient"
 VALIDATE = "validate"
+BLOCK = "block"  # a share's rows of the next steps, if those are divided by tokens
 READ = "read"
 WRITE = "write"
 
-_WORK = MessageSchema({"epoch": int, "step": int, "share": int})  # with the array "params" if the weights are new
+_WORK = MessageSchema({"epoch": int, "step": int, "share": int})  # with the arrays of a new step, such as "params"
 _POSITION = {"shard": int, "file": int, "offset": int}
 REQUESTS = {
     ALIVE: MessageSchema(),
     GRADIENT: _WORK,
     VALIDATE: _WORK,
+    BLOCK: _WORK,
     READ: MessageSchema(_POSITION),
     WRITE: MessageSchema(_POSITION),  # with the array "bytes" of the answer to READ
     MessageKind.END: MessageSchema(),
@@ -31,7 +33,7 @@ REQUESTS = {
 
 
 class Work(NamedTuple):
-    """The gradient of one share of an epoch's step, or the validation of one share. A share is a range of hashes."""
+    """The gradient of one share of a step, its block of rows, or its validation. A share is a range of hashes."""
 
     kind: str
     epoch: int
@@ -49,12 +51,13 @@ def build_answer_schemas(task: FitSpec) -> dict[str, MessageSchema]:
         MessageKind.HELLO: MessageSchema({"host": str, "pid": int, "parent": int}),
         GRADIENT: MessageSchema(profile, metrics | {"vec": np.empty(length, task.training.dtype)}),
         VALIDATE: MessageSchema(profile, {"metrics": task.evaluation_metrics.create_accumulator()}),
+        BLOCK: MessageSchema(profile),
         READ: MessageSchema(),
         WRITE: MessageSchema(),
     }
 
 
 def compute_message_limit(task: FitSpec) -> int:
-    """Return the maximum size in bytes of the arrays in a message, in either direction."""
+    """Return the maximum size in bytes of the arrays in a message, in either direction. Shared rows vary in size."""
     vector_bytes = StepVector.compute_buffer_length(task.model.layout) * np.dtype(task.training.dtype).itemsize
-    return max(CHUNK_BYTES, vector_bytes + 8 * task.evaluation_metrics.accumulator_size)
+    return max(CHUNK_BYTES, vector_bytes + 8 * task.evaluation_metrics.accumulator_size) + task.balances_tokens * 2**31

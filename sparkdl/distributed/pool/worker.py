@@ -6,7 +6,7 @@ import os
 import socket
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import IO, Any
 
@@ -24,10 +24,11 @@ from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.distributed.worker.main import DriverAddress, _report_failure
 from sparkdl.errors import TrainingError
 from sparkdl.resources import list_local_dirs
-from sparkdl.train import FitSpec, ShardWorker
+from sparkdl.train import FitSpec, PartialResult, ShardWorker
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 from sparkdl.train.profiling.usage import ResourceUsage
 from sparkdl.train.step.gradient import RowAssignment
+from sparkdl.train.step.relay import read_block, receive_rows
 
 REPORT_S = 1.0  # interval between reports of resource usage
 
@@ -87,7 +88,7 @@ class _Worker:
         self._files: dict[tuple[int, int], IO[bytes]] = {}  # by shard, and 0 for training or 1 for validation rows
         self._by_share: dict[int, ShardWorker] = {}
         self._virtual: dict[int, VirtualWorkers] = {}  # by share
-        self._params: Array = np.empty(0)
+        self._arrays: Mapping[str, Array] = {}  # of the current step
         self._started = time.perf_counter()
         self._data_s = self._work_s = 0.0
         self._sent_bytes = 0
@@ -118,9 +119,12 @@ class _Worker:
             self._write_chunk(data["shard"], data["file"], data["offset"], request.arrays["bytes"])
             return Message(protocol.WRITE)
         started = time.perf_counter()
-        params = self._params = request.arrays.get("params", self._params)
-        share = self._by_share[data["share"]]
-        if request.kind != protocol.GRADIENT:
+        self._arrays = request.arrays or self._arrays
+        params = self._arrays["params"]
+        share = receive_rows(self._by_share[data["share"]], self._arrays.get("rows"))
+        if request.kind == protocol.BLOCK:
+            part = PartialResult(read_block(share, data["epoch"], data["step"]), np.empty(0))
+        elif request.kind == protocol.VALIDATE:
             part = share.evaluate(params)
         elif (virtual := self._virtual.get(data["share"])) is not None:
             part = virtual.compute_one_gradient(share, params, data["epoch"], data["step"])

@@ -23,6 +23,7 @@ from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.state import StateSnapshot
 from sparkdl.train.step.negatives import NegativeExchange, evaluate_groups, evaluate_whole_groups
+from sparkdl.train.step.relay import RowRelay, read_block, receive_rows
 
 LOSS_SUMS = slice(3)  # the loss, sample weight and row count, with which the sums of a `MetricSet` begin
 
@@ -43,6 +44,7 @@ class LockstepSteps(ReducerSteps):
         self._is_replicated = is_replicated and context.comm.size > 1
         allgather = partial(allgatherv, context.comm)
         context.worker.negatives = NegativeExchange(context.comm.rank, allgather, self.allreduce)
+        self._relay = RowRelay(context.task, lambda epoch, step: allgather(read_block(context.worker, epoch, step)))
         if self._is_replicated:
             broadcast(context.comm, context.run.epoch_metrics[self._global_sums])
 
@@ -99,6 +101,7 @@ class AllReduceSteps(LockstepSteps, CoreSteps):
         self.context.worker.exchange = CommunicationHooks()
 
     def _run_step(self, epoch: int, index: int) -> StepStats:
+        receive_rows(self.context.worker, self._relay.divide_step(epoch, index))
         compute = partial(self._compute_gradient, self._exchange, epoch, index)
         stats = ring_allreduce.step(compute, partial(self._sum_gradients, self.reduce_gradient), self._update)
         if self._is_replicated:  # with the loss of all ranks in each rank's sums, no rank's share can be lost

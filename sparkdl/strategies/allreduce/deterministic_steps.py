@@ -20,6 +20,7 @@ from sparkdl.strategies.allreduce._replicas import LockstepSteps
 from sparkdl.train import StepResult, StepVector, apply_update
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, find_locally_summable_subtrees
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
+from sparkdl.train.step.relay import receive_rows
 
 
 def list_reduction_subtrees_by_rank(virtual_workers: int, size: int) -> list[list[Subtree]]:
@@ -49,6 +50,7 @@ class VirtualWorkerTrainer(LockstepSteps):
     def step(self, epoch: int, index: int) -> StepResult:
         context, started = self.context, time.perf_counter()
         layout = context.task.model.layout
+        receive_rows(context.worker, self._relay.divide_step(epoch, index))
         part = self._virtual.compute_gradient_sums(context.run.params, epoch, index)
         assert part.virtual is not None
         if context.stop_request is not None:

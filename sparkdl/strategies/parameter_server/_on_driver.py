@@ -9,12 +9,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.distributed.pool.pool import Result, WorkerPool
-from sparkdl.distributed.pool.protocol import GRADIENT, VALIDATE, Work
+from sparkdl.distributed.pool.protocol import BLOCK, GRADIENT, VALIDATE, Work
 from sparkdl.optim.blocks import norm
 from sparkdl.strategies.parameter_server.node import _append_trace
 from sparkdl.strategies.parameter_server.weights import Damping, Event, _compute_damping_factor
 from sparkdl.train import Profile, StepResult, StepRunner, StepStats, StepVector, TrainingLoop, TrainState, apply_update
 from sparkdl.train.deterministic.tree_sum import TreeSum
+from sparkdl.train.step.relay import RowRelay
 from sparkdl.train.update import ParameterShard, get_optimizer_at
 
 APPLIED = "applied_minibatches"  # in the strategy's state within an epoch: 0 or 1 by step and share
@@ -40,6 +41,7 @@ class _PoolSteps(StepRunner):
         self._task = loop.task
         self._run = loop.run
         self._pool = pool
+        self._relay = RowRelay(loop.task, self._gather_block)
 
     def evaluate(self, params: Array) -> Array:
         total = TreeSum(self._pool.shares)
@@ -51,10 +53,13 @@ class _PoolSteps(StepRunner):
         counted = [self._pool.counted.pop(rank, 0) for rank in range(self._pool.size)]
         return {"pushes": counted}
 
+    def _gather_block(self, epoch: int, index: int) -> list[Array]:
+        return [result.part.vec for result in self._compute_all_shares(BLOCK, self._run.params, epoch, index)]
+
     def _compute_all_shares(self, kind: str, params: Array, epoch: int, index: int) -> Iterator[Result]:
         """Yield one result for each share, in order of arrival."""
         pool = self._pool
-        pool.publish(params, self._run.step)
+        pool.publish(params, self._run.step, self._relay.divide_step(epoch, index) if kind == GRADIENT else None)
         pool.submit(Work(kind, epoch, index, share) for share in range(pool.shares))
         for _ in range(pool.shares):
             yield pool.receive()

@@ -17,8 +17,7 @@ import numpy as np
 
 from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
-from sparkdl.data import BatchPlan, ShardHandle, ShardReader
-from sparkdl.data.shards.balance import divide_by_tokens
+from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn.losses.contrastive import shares_negatives
@@ -56,15 +55,10 @@ def _count_preloadable_rows(task: FitSpec) -> int:
     return _PRELOAD_BYTES // (8 * (math.prod(info.shape) + math.prod(info.target_shape)))
 
 
-@lru_cache(maxsize=1)  # the workers of a process need the same ones
-def _list_whole_minibatches(plan: BatchPlan, epoch: int) -> Sequence[Array]:
-    return plan.select_batch_rows(0, plan.rows, epoch)
-
-
 class ShardBatchSampler:
     """Determines which rows of one data shard each optimizer step trains on.
 
-    If the fit has `shared_rows`, the indices refer to those, and the workers divide each step's rows by tokens.
+    If the fit divides minibatches by tokens, the indices refer to the current step's rows from all shards instead.
 
     Args:
         task: Description of the fit.
@@ -73,15 +67,14 @@ class ShardBatchSampler:
         worker: Index of the worker, or of the virtual worker, that trains on the rows. Defaults to `part`.
     """
 
+    _reader: ShardReader | None = None  # a worker's, which receives each step's rows if those are divided by tokens
+
     def __init__(self, task: FitSpec, part: int, among: slice = slice(None), *, worker: int | None = None) -> None:
         self._task = task
         self._worker = part if worker is None else worker
         self._epoch = -1
         self.offset = task.info.get_shard_start_row(part)
         self.start, self.stop, _ = among.indices(task.info.train_counts[part])
-        if task.shared_rows is not None:
-            self.offset = self.start = 0
-            self.stop = task.info.train_rows
         self._batches: Sequence[Array] = ()
 
     def get_minibatch_indices(self, epoch: int, step: int) -> Sequence[Array]:
@@ -90,19 +83,17 @@ class ShardBatchSampler:
         Each accumulated minibatch is one pass, or several of nearly equal size if it exceeds `microbatch_size`.
         """
         task = self._task
-        if task.shared_rows is not None:
-            self._batches = _list_whole_minibatches(task.batch_plan, epoch)
-        elif epoch != self._epoch:
-            batches = task.batch_plan.select_batch_rows(self.offset + self.start, self.offset + self.stop, epoch)
-            self._batches = [self.start + index for index in batches]
-            self._epoch = epoch
-        k = task.training.accumulate
-        minibatches = self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
-        if task.shared_rows is not None and minibatches:
-            rows = np.concatenate(minibatches)
-            workers = task.training.virtual_workers or len(task.info.train_counts)
-            owners = divide_by_tokens(task.shared_rows.tokens[rows], workers)
-            minibatches = np.array_split(rows[owners == self._worker], len(minibatches))
+        if task.balances_tokens and self._reader is not None:
+            own = np.flatnonzero(self._reader.shared_rows["worker"].to_numpy() == self._worker)
+            count = math.ceil(task.count_rows_in_step(step) / task.training.batch_size)
+            minibatches: Sequence[Array] = np.array_split(own, count)
+        else:
+            if epoch != self._epoch:
+                batches = task.batch_plan.select_batch_rows(self.offset + self.start, self.offset + self.stop, epoch)
+                self._batches = [self.start + index for index in batches]
+                self._epoch = epoch
+            k = task.training.accumulate
+            minibatches = self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
         if (most := task.training.microbatch_size) is None:
             return minibatches
         return [part for index in minibatches for part in np.array_split(index, max(1, -(-len(index) // most)))]
@@ -145,7 +136,9 @@ class ShardWorker:
         self.reader = reader
         self.share = share or RowAssignment(reader.handle.part)
         self.rows = ShardBatchSampler(task, reader.handle.part, self.share.train, worker=self.share.number)
+        self.rows._reader = reader
         own_rows = range(self.rows.offset + self.rows.start, self.rows.offset + self.rows.stop)
+        self.shuffle_rows = lru_cache(1)(lambda at: task.batch_plan.shuffle_rows(own_rows.start, own_rows.stop, at))
         self._hooks = list(create_batch_hooks(task, own_rows))
         self.exchange = CommunicationHooks()
         self.negatives = NegativeExchange()
@@ -372,15 +365,16 @@ class ShardWorker:
         """Read training rows from the data shard and apply augmentation and the batch hooks.
 
         Args:
-            index: Row indices (N,) within the shard, or within the fit's `shared_rows` if it has any.
+            index: Row indices (N,) within the shard, or within the step's rows if the fit divides them by tokens.
             epoch: Epoch number, counted from 0.
 
         Returns:
             Inputs, targets, sample weights (or None), and a function that replaces the model's loss (or None).
         """
         rows = self.rows.offset + index
-        if self.task.shared_rows is not None:
-            batch = Minibatch(*self.reader.read_shared_batch(self.task.shared_rows, index))
+        if self.task.balances_tokens:
+            rows = self.reader.shared_rows["row"].to_numpy()[index]
+            batch = Minibatch(*self.reader.read_shared_batch(index))
         elif self.task.training.augment:
             batch = Minibatch(*self.reader.read_augmented_batch(index, partial(self.task.augmenter, rows, epoch)))
         else:

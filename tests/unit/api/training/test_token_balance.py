@@ -6,7 +6,6 @@ import shutil
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -15,7 +14,7 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl.api.training import sample
-from sparkdl.api.training.balance import can_balance, share_rows
+from sparkdl.api.training.balance import can_balance
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_for_data, plan_training
 from sparkdl.api.training.request import resolve_arguments
@@ -24,16 +23,17 @@ from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import from_dict
 from sparkdl.dashboard.metadata import describe_fit
-from sparkdl.data import DataInfo, ShardReader, Text
+from sparkdl.data import DataInfo, ShardMissing, ShardReader, Text
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.text.lengths import RowLengths
 from sparkdl.inputs import BAG_ENTRY
 from sparkdl.planner.conditions import build_cluster_profile_from_config
 from sparkdl.planner.local_step import StepTime, measure_step_time
 from sparkdl.planner.scaling import simulate_worker_counts
-from sparkdl.strategies import AllReduce, Auto, Gossip, ModelAveraging, TreeAggregate
+from sparkdl.strategies import AllReduce, Auto, Gossip, ModelAveraging, ParameterServer, TreeAggregate
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Callback, ShardWorker, Training
+from sparkdl.train.step import relay
 from tests.support.pretrained import GOLDEN, WORDS
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -64,6 +64,12 @@ CASES = {
 }
 
 
+@pytest.fixture
+def small_blocks(monkeypatch):
+    """Let a block of single texts hold five steps, so that the last one of an epoch is shorter."""
+    monkeypatch.setattr(relay, "BLOCK_BYTES", 19_000)
+
+
 @contextmanager
 def open_fit(case, workers, data=TABLE, **spec):
     """Yield the request, the dataset and the plan of a fit."""
@@ -81,12 +87,13 @@ def count_input_tokens(x, task):
     return sum(np.count_nonzero(x[:, at], axis=1) for at in texts)
 
 
-def read_epoch(shared, handle):
+def read_epoch(shared, divided, handle):
     """Return one worker's rows in each step of the second epoch, as pairs of their content and their token count."""
     task = shared.value
     steps = []
     with closing(ShardWorker(task, ShardReader(handle, task.info))) as worker:
-        for step in range(task.steps_per_epoch):
+        for step, rows in enumerate(divided):
+            relay.receive_rows(worker, rows)
             (index,) = worker.rows.get_minibatch_indices(1, step)
             x, y, _, _ = worker.load_training_batch(index, 1)
             contents = (repr((a.tolist(), b.tolist())) for a, b in zip(x, y, strict=True))
@@ -94,17 +101,27 @@ def read_epoch(shared, handle):
     return [steps]
 
 
+def read_block(shared, epoch, step, handle):
+    with closing(ShardWorker(shared.value, ShardReader(handle, shared.value.info))) as worker:
+        return [relay.read_block(worker, epoch, step)]
+
+
 def read_minibatches(task, dataset):
     """Return each step's sorted rows, and the tokens (workers, steps)."""
     with dataset.backend.share(task) as shared:
-        by_worker = dataset.backend.tree_aggregate(dataset.shards, partial(read_epoch, shared), operator.add, 1)
+
+        def gather(read, *arguments):
+            return dataset.backend.tree_aggregate(dataset.shards, partial(read, shared, *arguments), operator.add, 1)
+
+        rows = relay.RowRelay(task, partial(gather, read_block))
+        by_worker = gather(read_epoch, [rows.divide_step(1, step) for step in range(task.steps_per_epoch)])
     minibatches = [sorted(row for rows in parts for row in rows) for parts in zip(*by_worker, strict=True)]
     return minibatches, np.array([[sum(tokens for _, tokens in rows) for rows in steps] for steps in by_worker])
 
 
 def check_balance(dataset, plan):
     own_rows, own_tokens = read_minibatches(plan.fit_spec, dataset)
-    task = share_rows(plan.fit_spec, plan.strategy, dataset.shards, dataset.backend)
+    task = replace(plan.fit_spec, balances_tokens=can_balance(plan.fit_spec, plan.strategy))
     rows, tokens = read_minibatches(task, dataset)
     assert rows == own_rows
     assert sum(map(len, rows)) == ROWS
@@ -120,7 +137,7 @@ def test_the_longest_remaining_row_goes_to_the_worker_with_the_fewest_tokens():
 
 @pytest.mark.quick_sample
 @pytest.mark.parametrize("case", CASES)
-def test_workers_get_equal_tokens_of_unchanged_minibatches(case):
+def test_workers_get_equal_tokens_of_unchanged_minibatches(case, small_blocks):
     with open_fit(case, 6) as (_, dataset, plan):
         check_balance(dataset, plan)
 
@@ -171,12 +188,42 @@ class Interrupt(Callback):
 
 
 @pytest.mark.long
-def test_resuming_is_bitwise(tmp_path):
+def test_resuming_is_bitwise(tmp_path, small_blocks):
     options = {"workers": 3, "strategy": AllReduce(), "training": {"epochs": 2}}
     first = fit(checkpoints=tmp_path, callbacks=[Interrupt()], **options)
     resumed = fit(checkpoints=tmp_path, **options)
     assert 0 < resumed.updates == 2 * STEPS - first.updates
     assert resumed.params.tobytes() == fit(**options).params.tobytes()
+
+
+@pytest.mark.long
+def test_all_strategies_hold_one_block_of_rows_at_a_time_and_train_alike(request, monkeypatch):
+    training = {"virtual_workers": 3, "batch_size": 50, "accumulate": 2, "steps_per_epoch": 7}
+    whole = fit(workers=2, training=training)
+    request.getfixturevalue("small_blocks")
+    read = ShardReader.read_stored_rows
+    counts = []
+    monkeypatch.setattr(ShardReader, "read_stored_rows", lambda *given: counts.append(len(given[1])) or read(*given))
+    for strategy in (AllReduce(), TreeAggregate(), ParameterServer("bsp", redundant=True)):
+        counts.clear()
+        assert fit(workers=2, strategy=strategy, training=training).params.tobytes() == whole.params.tobytes()
+        assert 0 < max(counts) < ROWS / 4
+
+
+@pytest.mark.long
+def test_recovery_from_a_failure_during_the_exchange_is_bitwise(small_blocks, monkeypatch):
+    whole = fit(workers=3, strategy=AllReduce())
+    read = ShardReader.read_stored_rows
+    failures = [ShardMissing("lost"), None]  # in the second block
+
+    def read_or_fail(reader, index):
+        if reader.handle.part == 1 and failures and (error := failures.pop()):
+            raise error
+        return read(reader, index)
+
+    monkeypatch.setattr(ShardReader, "read_stored_rows", read_or_fail)
+    assert fit(workers=3, strategy=AllReduce()).params.tobytes() == whole.params.tobytes()
+    assert not failures
 
 
 @pytest.mark.long
@@ -196,28 +243,21 @@ def texts():
         yield opened
 
 
-def test_only_synchronous_fits_with_enough_rows_of_bounded_size_are_balanced(texts):
+def test_only_synchronous_fits_with_enough_rows_are_balanced(texts):
     task = texts[2].fit_spec
     info = task.info
     assert all(can_balance(task, strategy) for strategy in (Auto(), AllReduce(), TreeAggregate()))
+    assert can_balance(replace(task, info=replace(info, train_counts=(10**9,))), AllReduce())
     custom = type("Custom", (AllReduce,), {})()
     assert not any(can_balance(task, strategy) for strategy in (ModelAveraging(), Gossip(), custom))
     normalized = nn.Sequential([task.model.net, nn.BatchNorm()])
     for changes in (
         {"info": replace(info, spec=replace(info.spec, defaults_version=9))},
         {"info": replace(info, train_counts=(999,))},
-        {"info": replace(info, train_counts=(10**7,))},
         {"training": replace(task.training, batch_size=32)},
         {"model": nn.Model(normalized, task.model.loss, task.model.in_shape)},
     ):
         assert not can_balance(replace(task, **changes), AllReduce()), changes
-
-
-def test_rows_that_the_driver_may_not_receive_stay_in_their_shards(texts, caplog):
-    _, dataset, plan = texts
-    task = share_rows(plan.fit_spec, plan.strategy, dataset.shards, SimpleNamespace(max_result_bytes=1000))
-    assert task.shared_rows is None
-    assert "spark.driver.maxResultSize" in caplog.text
 
 
 def test_lengths_count_the_training_rows_and_are_saved():

@@ -1,0 +1,72 @@
+"""Bringing the rows of all shards together, for fits that divide each minibatch by tokens.
+
+The rows are gathered for a block of steps at a time, so neither the memory nor the latency of a step grows with the
+dataset. Ranks with connections allgather the block. Otherwise the driver collects it, and sends each step's rows with
+the weights. A block follows from the `BatchPlan` alone, so a launch can begin at any step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import cast
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.data.shards.balance import divide_by_tokens
+from sparkdl.data.shards.pack import concat_batches
+from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
+from sparkdl.data.tabular.columns import build_record_dtype
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.text.lengths import RowLengths, count_tokens
+from sparkdl.train.config import FitSpec
+from sparkdl.train.step.gradient import ShardWorker
+
+BLOCK_BYTES = 4 << 20  # of the rows of all shards, unless one step has more
+
+
+def read_block(worker: ShardWorker, epoch: int, step: int) -> Array:
+    """Serialize a worker's rows of the block that begins at `step`, with their "row" and their shuffled "position"."""
+    task = worker.task
+    step_rows = task.training.batch_size * task.training.accumulate
+    row_bytes = cast(RowLengths, task.info.lengths).row_bytes + 8 * math.prod(task.info.target_shape)
+    steps = math.ceil(BLOCK_BYTES / (step_rows * row_bytes))
+    positions, index = worker.shuffle_rows(epoch)
+    own = slice(*np.searchsorted(positions, [step * step_rows, (step + steps) * step_rows]))
+    index = worker.rows.start + index[own]
+    if not len(index):
+        return np.empty(0, np.uint8)
+    rows = worker.reader.read_stored_rows(index).append_column("row", worker.rows.offset + index)
+    return np.frombuffer(serialize_rows(rows.append_column("position", positions[own])), np.uint8)
+
+
+def receive_rows(worker: ShardWorker, rows: Array | None) -> ShardWorker:
+    """Give a result of `RowRelay.divide_step` to the worker and its virtual workers, and return the worker."""
+    worker.reader.shared_rows = None if rows is None else deserialize_rows(rows)
+    return worker
+
+
+class RowRelay:
+    """Holds the current block of rows. `gather(epoch, step)` returns the results of `read_block` for all shards."""
+
+    def __init__(self, task: FitSpec, gather: Callable[[int, int], Iterable[Array]]) -> None:
+        self._task = task
+        self._gather = gather
+        self._next: tuple[int, int] | None = None  # the epoch and the step with which the rest of the block begins
+
+    def divide_step(self, epoch: int, step: int) -> Array | None:
+        """Serialize the rows of a step with the "worker" of each. Return None if the fit does not balance tokens."""
+        task = self._task
+        if not task.balances_tokens:
+            return None
+        if (epoch, step) != self._next:
+            parts = [deserialize_rows(part) for part in self._gather(epoch, step) if part.size]
+            self._block = concat_batches(parts).sort_by("position")
+        rows = self._block.take(np.arange(task.count_rows_in_step(step)))
+        self._block = self._block[len(rows) :]
+        self._next = (epoch, step + 1) if len(self._block) else None
+        columns = cast(TableEncoder, task.info.preprocess).columns
+        tokens = count_tokens(columns, np.frombuffer(rows["x"].buffers()[1], build_record_dtype(columns), len(rows)))
+        owners = divide_by_tokens(tokens, task.training.virtual_workers or len(task.info.train_counts))
+        return np.frombuffer(serialize_rows(rows.append_column("worker", owners)), np.uint8)
