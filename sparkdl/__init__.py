@@ -9,13 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from sparkdl import _compat, versions
-from sparkdl.lazy import make_lazy_getattr
+from sparkdl.lazy import export_lazily
 
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
 
 __version__ = "0.9.0"
 
 if TYPE_CHECKING:
+    from sparkdl import config, data, errors, lake, ml, nn, optim, strategies, tasks, tracking, train, tuning  # noqa: F401
     from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
     from sparkdl.api.importing.loading import from_pretrained
     from sparkdl.api.inspection.comparison import compare
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from sparkdl.planner import plan
     from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
     from sparkdl.train.interrupt import get_partial_result
+
+export_lazily(__name__)
 
 __all__ = [
     "BestModel",
@@ -48,43 +51,4 @@ __all__ = [
     "plan",
 ]
 
-# Imported lazily, so that workers that only run kernels do not import pyspark.sql.
-_HOMES = {
-    "BestModel": "sparkdl.train",
-    "Callback": "sparkdl.train",
-    "CheckpointPlan": "sparkdl.api",
-    "DataSpec": "sparkdl.data",
-    "EarlyStopping": "sparkdl.train",
-    "Interactions": "sparkdl.apps.recommendation.spec",
-    "Progress": "sparkdl.train",
-    "TimeSeries": "sparkdl.apps.forecasting.spec",
-    "TrainedModel": "sparkdl.api",
-    "Training": "sparkdl.train",
-    "backtest": "sparkdl.apps.forecasting.backtest",
-    "compare": "sparkdl.api.inspection.comparison",
-    "fit": "sparkdl.api",
-    "from_pretrained": "sparkdl.api.importing.loading",
-    "get_partial_result": "sparkdl.train.interrupt",
-    "load": "sparkdl.api",
-    "plan": "sparkdl.planner",
-}
-_SUBPACKAGES = (
-    "config",
-    "data",
-    "errors",
-    "lake",
-    "ml",
-    "nn",
-    "optim",
-    "strategies",
-    "tasks",
-    "tracking",
-    "train",
-    "tuning",
-)
-__getattr__ = make_lazy_getattr(__name__, _HOMES)
 _compat.install_aliases()
-
-
-def __dir__() -> list[str]:
-    return [*_HOMES, "__version__", *_SUBPACKAGES]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dis
 import importlib.util
 import pkgutil
 import sys
 from collections import UserDict
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 from sparkdl._text import build_attribute_error
@@ -14,32 +16,53 @@ from sparkdl._text import build_attribute_error
 T = TypeVar("T")
 
 
-def make_lazy_getattr(package: str, module_by_name: Mapping[str, str]) -> Callable[[str], Any]:
+ErrorBuilder = Callable[[str, list[str]], AttributeError]
+
+
+def make_lazy_getattr(
+    package: str, module_by_name: Mapping[str, str], *, build_error: ErrorBuilder | None = None
+) -> Callable[[str], Any]:
     """Build a package `__getattr__` that imports public names and submodules when they are first accessed.
 
     Args:
         package: Name of the package.
         module_by_name: Maps each public name to the module that defines it.
+        build_error: Builds the error for an unknown attribute, from its name and the known names.
     """
+    build_error = build_error or partial(build_attribute_error, f"module {package!r}")
 
     def import_attribute_on_access(name: str) -> Any:
-        if name in module_by_name:
+        if module_by_name.get(name, package) != package:
             return getattr(importlib.import_module(module_by_name[name]), name)
         if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        names = vars(sys.modules[package])
-        raise build_attribute_error(
-            f"module {package!r}", name, [*names.get("__all__", ()), *names.get("_SUBPACKAGES", ())]
-        )
+        raise build_error(name, [*module_by_name])
 
     return import_attribute_on_access
+
+
+def export_lazily(package: str, build_error: ErrorBuilder | None = None) -> None:
+    """Give the calling package a `__getattr__` and a `__dir__` for the names that it imports under `TYPE_CHECKING`.
+
+    The names are read from the bytecode of its `__init__.py`. A function that has the name of a submodule must be
+    imported outside that block, because importing the submodule would replace the function.
+    """
+    homes = {}
+    for instruction in dis.get_instructions(sys._getframe(1).f_code):
+        if instruction.opname == "IMPORT_NAME":
+            module = instruction.argval
+        elif instruction.opname == "IMPORT_FROM":
+            homes[instruction.argval] = module
+    names = vars(sys.modules[package])
+    names["__getattr__"] = make_lazy_getattr(package, homes, build_error=build_error)
+    names["__dir__"] = lambda: list(homes | names)
 
 
 class LazyRegistry(UserDict[str, T]):
     """Objects by name. An entry may be a path, "module:object", which is imported when the entry is first read."""
 
     def __init__(self, entries: Mapping[str, T | str]) -> None:
-        self.data: dict[str, Any] = dict(entries)
+        self.data: dict[str, Any] = dict(entries.data if isinstance(entries, LazyRegistry) else entries)
 
     def __getitem__(self, name: str) -> T:
         if isinstance(self.data[name], str):
@@ -48,5 +71,7 @@ class LazyRegistry(UserDict[str, T]):
         return entry
 
     def find_name(self, entry: object) -> str | None:
-        """Return the name of an object that was read from the registry, or None. Nothing is imported."""
-        return next((name for name, known in self.data.items() if known is entry), None)
+        """Return the name of a registered object, or None. Only entries with the object's own name are imported."""
+        suffix = f":{getattr(entry, '__name__', '')}"
+        candidates = (name for name, known in self.data.items() if not isinstance(known, str) or known.endswith(suffix))
+        return next((name for name in candidates if self[name] is entry), None)

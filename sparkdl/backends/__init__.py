@@ -1,17 +1,24 @@
 """Execution backends: threads, processes and Spark. Import `backends.spark` explicitly, since it loads PySpark."""
 
-from sparkdl.backends.base import (
-    Backend,
-    BroadcastRef,
-    GroupMembership,
-    LaunchedRank,
-    LaunchHandle,
-    ProcessGroupCredentials,
-    Shards,
-    TaskSlots,
-)
-from sparkdl.backends.processes import ProcessBackend
-from sparkdl.backends.threads import LocalBackend
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from sparkdl.backends.base import (
+        Backend,
+        BroadcastRef,
+        GroupMembership,
+        LaunchedRank,
+        LaunchHandle,
+        ProcessGroupCredentials,
+        Shards,
+        TaskSlots,
+    )
+    from sparkdl.backends.processes import ProcessBackend
+    from sparkdl.backends.threads import LocalBackend
+
+export_lazily(__name__)
 
 __all__ = [
     "Backend",

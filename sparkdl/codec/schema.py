@@ -34,6 +34,7 @@ from sparkdl.codec.location import ConfigLocation, format_choices, format_value,
 from sparkdl.defaults.omissions import copy_mark, is_omitted, list_omitted
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import PATH, Interval
+from sparkdl.lazy import LazyRegistry
 
 T = TypeVar("T")
 
@@ -111,7 +112,7 @@ class ClassRegistry(NamedTuple):
         Raises:
             NotSerializableError: If the class is neither registered nor an accepted custom dataclass.
         """
-        if name := next((name for name, known in self.classes.items() if known is cls), None):
+        if name := self._find_registered_name(cls):
             return name
         if self.find_custom is None:
             reason = f"it is not one of {', '.join(self.classes)}"
@@ -120,6 +121,9 @@ class ClassRegistry(NamedTuple):
         else:
             return f"{cls.__module__}:{cls.__qualname__}"
         raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be serialized: {reason}.")
+
+    def _find_registered_name(self, cls: type) -> str | None:
+        return LazyRegistry(self.classes).find_name(cls)
 
     def drop_keys_of_replaced_class(
         self, name: str, arguments: Mapping[str, Any], where: ConfigLocation
@@ -327,12 +331,12 @@ class Schema:
     def _deserialize_with_codec(self, codec: ClassRegistry | Codec, value: Any, location: ConfigLocation) -> Any:
         if isinstance(codec, Codec):
             return codec.read(value, location)
-        if type(value) in codec.classes.values():
+        if codec._find_registered_name(type(value)):
             return value
         if not isinstance(value, str | Mapping):
             raise location.build_value_error(f"a name or {location.mapping_type_name}", value)
-        short = {name: cls for name, (cls, _) in self.short_names.items() if cls in codec.classes.values()}
-        codec = codec._replace(classes={**codec.classes, **short}) if short else codec
+        short = {name: cls for name, (cls, _) in self.short_names.items() if codec._find_registered_name(cls)}
+        codec = codec._replace(classes=LazyRegistry(codec.classes) | short) if short else codec
         arguments = {codec.tag: value} if isinstance(value, str) else dict(value)
         name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_class_name(arguments, location)
         if isinstance(name, str) and not self.tagged:  # a saved model has exact names

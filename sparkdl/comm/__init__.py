@@ -1,43 +1,50 @@
 """Communication between ranks: point-to-point messages, collectives and gradient compression. Independent of Spark."""
 
-from sparkdl.comm.chooser import AllReducer
-from sparkdl.comm.collectives import (
-    Reduction,
-    allgather,
-    allgatherv,
-    allreduce,
-    alltoallv,
-    barrier,
-    broadcast,
-    chain_allreduce,
-    hierarchical_allreduce,
-    rabenseifner_allreduce,
-    recursive_doubling_allreduce,
-    reduce,
-    reduce_scatter,
-    ring_allreduce,
-    segmented_ring_allreduce,
-    shared_memory_allreduce,
-    star_allreduce,
-    tree_allreduce,
-)
-from sparkdl.comm.rendezvous import AllGather, connect
-from sparkdl.comm.schedules import chunk_bounds
-from sparkdl.comm.topology import RankPlacement
-from sparkdl.comm.transport import (
-    CommError,
-    MessageMismatch,
-    MeteredTransport,
-    Op,
-    OperationTimeout,
-    PeerAborted,
-    PeerLost,
-    RendezvousError,
-    SendHandle,
-    Transport,
-    TransportOptions,
-    in_process_group,
-)
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from sparkdl.comm.chooser import AllReducer
+    from sparkdl.comm.collectives import (
+        Reduction,
+        allgather,
+        allgatherv,
+        allreduce,
+        alltoallv,
+        barrier,
+        broadcast,
+        chain_allreduce,
+        hierarchical_allreduce,
+        rabenseifner_allreduce,
+        recursive_doubling_allreduce,
+        reduce,
+        reduce_scatter,
+        ring_allreduce,
+        segmented_ring_allreduce,
+        shared_memory_allreduce,
+        star_allreduce,
+        tree_allreduce,
+    )
+    from sparkdl.comm.rendezvous import AllGather, connect
+    from sparkdl.comm.schedules import chunk_bounds
+    from sparkdl.comm.topology import RankPlacement
+    from sparkdl.comm.transport import (
+        CommError,
+        MessageMismatch,
+        MeteredTransport,
+        Op,
+        OperationTimeout,
+        PeerAborted,
+        PeerLost,
+        RendezvousError,
+        SendHandle,
+        Transport,
+        TransportOptions,
+        in_process_group,
+    )
+
+export_lazily(__name__)
 
 __all__ = [
     "AllGather",

@@ -1,36 +1,43 @@
 """Load and validate TOML configurations as frozen dataclasses."""
 
-from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema
-from sparkdl.config.changes import apply_overrides
-from sparkdl.config.choices import SCHEMA, ModelConfig
-from sparkdl.config.load import (
-    convert_argument_to_config,
-    find_relative_paths,
-    from_dict,
-    load,
-    load_network_speeds,
-    to_dict,
-)
-from sparkdl.config.retraining import (
-    DataCheckThresholds,
-    DataQualityChecksConfig,
-    LakeConfig,
-    PromotionRulesConfig,
-    RegistryConfig,
-    TrainingWindowConfig,
-)
-from sparkdl.config.sections import (
-    CheckpointConfig,
-    Config,
-    DataConfig,
-    MeasuredNetworkSpeeds,
-    NetworkLinkConfig,
-    OutputConfig,
-    SimulateConfig,
-    TrackingConfig,
-    TrainingConfig,
-    TuneConfig,
-)
+from typing import TYPE_CHECKING
+
+from sparkdl.config.load import load
+from sparkdl.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema
+    from sparkdl.config.changes import apply_overrides
+    from sparkdl.config.choices import SCHEMA, ModelConfig
+    from sparkdl.config.load import (
+        convert_argument_to_config,
+        find_relative_paths,
+        from_dict,
+        load_network_speeds,
+        to_dict,
+    )
+    from sparkdl.config.retraining import (
+        DataCheckThresholds,
+        DataQualityChecksConfig,
+        LakeConfig,
+        PromotionRulesConfig,
+        RegistryConfig,
+        TrainingWindowConfig,
+    )
+    from sparkdl.config.sections import (
+        CheckpointConfig,
+        Config,
+        DataConfig,
+        MeasuredNetworkSpeeds,
+        NetworkLinkConfig,
+        OutputConfig,
+        SimulateConfig,
+        TrackingConfig,
+        TrainingConfig,
+        TuneConfig,
+    )
+
+export_lazily(__name__)
 
 __all__ = [
     "SCHEMA",

@@ -18,6 +18,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.config._omitted import OMITTED, flatten_omissions
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
+from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
@@ -167,7 +168,7 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     elif is_dataclass(value) and not isinstance(value, type):
         if value == Uncompressed():
             return
-        tag, name = NAMES.get(type(value), ("kind", config_name_of(type(value))))
+        tag, name = find_tag_and_name(type(value)) or ("kind", config_name_of(type(value)))
         yield f"{key}.{tag}", name
         yield from flatten_omissions(key, value).items()
         for f in fields(value):
@@ -199,9 +200,9 @@ def _to_json(value: Any) -> Any:
     return f"{named.__module__}:{named.__qualname__}"
 
 
-NAMES = {
-    cls: (choice.tag, name)
-    for choice in (*SCHEMA.choices.values(), ClassRegistry(SCHEDULES))
-    if isinstance(choice, ClassRegistry)
-    for name, cls in choice.classes.items()
-}
+def find_tag_and_name(cls: type) -> tuple[str, str] | None:
+    """Return the key and the value that select a class in a configuration, or None for a custom class."""
+    for choice in (ClassRegistry(SCHEDULES), *reversed([*SCHEMA.choices.values()])):
+        if isinstance(choice, ClassRegistry) and (name := LazyRegistry(choice.classes).find_name(cls)):
+            return choice.tag, name
+    return None

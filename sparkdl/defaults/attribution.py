@@ -15,7 +15,7 @@ from sparkdl.codec import NotSerializableError, list_config_keys
 from sparkdl.codec.annotations import get_field_default
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA
-from sparkdl.config.settings import NAMES
+from sparkdl.config.settings import find_tag_and_name
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
 from sparkdl.defaults.omissions import list_omitted
@@ -69,7 +69,7 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
     elif name in COMPONENTS:
         dumped = _dump(unwrap_loss(section) if isinstance(section, Loss) else section, SECTIONS[name])
         table = dumped if isinstance(dumped, dict) else {"name": dumped}
-    elif name == "strategy" and type(section) not in NAMES:
+    elif name == "strategy" and not find_tag_and_name(type(section)):
         table = {"name": type(section).__name__}
     else:
         table, unset = _flatten_fields(section)
@@ -85,7 +85,8 @@ def _flatten_spec(spec: DataSpec) -> tuple[dict[str, Any], set[str]]:
 
 
 def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:
-    table: dict[str, Any] = dict([NAMES[type(settings)]] if type(settings) in NAMES else [])
+    selector = find_tag_and_name(type(settings))
+    table: dict[str, Any] = dict([selector] if selector else [])
     unset = set(list_omitted(settings))
     for name, key in list_config_keys(type(settings)).items():
         value = getattr(settings, name)

@@ -2,13 +2,12 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.doctor.findings import CheckResult, Diagnosis
-from sparkdl.lazy import make_lazy_getattr
+from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.doctor.examination import check_cluster_readiness
+    from sparkdl.doctor.findings import CheckResult, Diagnosis
+
+export_lazily(__name__)
 
 __all__ = ["CheckResult", "Diagnosis", "check_cluster_readiness"]
-
-# Imported lazily, so that `sparkdl doctor` can report a broken PySpark.
-__getattr__ = make_lazy_getattr(__name__, {"check_cluster_readiness": "sparkdl.doctor.examination"})

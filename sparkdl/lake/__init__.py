@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.lazy import make_lazy_getattr
+from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.lake.api import retrain, retrain_range
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from sparkdl.lake.replays.result import ReplayResult, ReplayStep
     from sparkdl.lake.run.runner import RetrainResult
     from sparkdl.lake.serving import ServedModel, score_partition
+
+export_lazily(__name__)
 
 __all__ = [
     "Alert",
@@ -39,30 +41,3 @@ __all__ = [
     "retrain_range",
     "score_partition",
 ]
-
-# Imports are lazy because executors need only the readers and data checks.
-__getattr__ = make_lazy_getattr(
-    __name__,
-    {
-        "RetrainResult": "sparkdl.lake.run.runner",
-        "Promotion": "sparkdl.lake.registry.store",
-        "Registry": "sparkdl.lake.registry.store",
-        "LogEntry": "sparkdl.lake.registry.status",
-        "QuarantineEntry": "sparkdl.lake.registry.status",
-        "RegistryStatus": "sparkdl.lake.registry.status",
-        "Erasure": "sparkdl.lake.erasure.plan",
-        "erase": "sparkdl.lake.erasure.api",
-        "ServedModel": "sparkdl.lake.serving",
-        "Version": "sparkdl.lake.registry.store",
-        "ReplayResult": "sparkdl.lake.replays.result",
-        "ReplayStep": "sparkdl.lake.replays.result",
-        "Alert": "sparkdl.lake.monitoring.result",
-        "MonitorResult": "sparkdl.lake.monitoring.result",
-        "Observation": "sparkdl.lake.monitoring.result",
-        "monitor": "sparkdl.lake.monitoring.api",
-        "replay": "sparkdl.lake.replays.api",
-        "retrain": "sparkdl.lake.api",
-        "retrain_range": "sparkdl.lake.api",
-        "score_partition": "sparkdl.lake.serving",
-    },
-)

@@ -1,123 +1,128 @@
 """Layers, losses and models. They are immutable descriptions; parameters are passed in separately."""
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from sparkdl._typing import Array, Shape
-from sparkdl.inputs import Input, Inputs
-from sparkdl.nn import initializers
+from sparkdl.lazy import export_lazily
 from sparkdl.nn._aliases import build_attribute_error
-from sparkdl.nn._autodiff.layers import apply_layer
-from sparkdl.nn._autodiff.traced import stop_gradient
-from sparkdl.nn.codec import decode_layer, decode_loss, encode
-from sparkdl.nn.containers.checkpointed import Checkpointed
-from sparkdl.nn.containers.graph import Graph, Node
-from sparkdl.nn.containers.operator_graph import OperatorGraph
-from sparkdl.nn.containers.sequential import Concat, Container, NamedSublayer, Residual, Sequential
-from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import Grads
-from sparkdl.nn.initializers import (
-    Constant,
-    GlorotNormal,
-    GlorotUniform,
-    HeNormal,
-    HeUniform,
-    LecunNormal,
-    LecunUniform,
-    MemberUniform,
-    Ones,
-    Orthogonal,
-    RandomNormal,
-    Signs,
-    Zeros,
-)
-from sparkdl.nn.layer import (
-    CommunicationHooks,
-    Ctx,
-    Initializer,
-    Layer,
-    Params,
-    ParamSpec,
-    SpanProfiler,
-    config_name_of,
-)
-from sparkdl.nn.layers.activation import (
-    ELU,
-    GELU,
-    Arctan,
-    Arctanh,
-    LeakyReLU,
-    Log,
-    LogSigmoid,
-    LogSoftmax,
-    ReLU,
-    Sigmoid,
-    SiLU,
-    Softmax,
-    Softplus,
-    Tanh,
-)
-from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding
-from sparkdl.nn.layers.batch_ensemble import MemberDense, MemberMean, Members
-from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
-from sparkdl.nn.layers.conv1d import AvgPool1D, Conv1D, Conv1DTranspose, MaxPool1D
-from sparkdl.nn.layers.conv3d import AvgPool3D, Conv3D, MaxPool3D
-from sparkdl.nn.layers.cross_attention import CrossAttention
-from sparkdl.nn.layers.decoder import TextDecoder
-from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.dropout import Dropout
-from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
-from sparkdl.nn.layers.embedding import Embedding
-from sparkdl.nn.layers.embedding_bag import EmbeddingBag
-from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
-from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
-from sparkdl.nn.layers.locally_connected import LocallyConnected2D
-from sparkdl.nn.layers.next_item import NextItem
-from sparkdl.nn.layers.normalization import BatchNorm
-from sparkdl.nn.layers.parameter import Expand, Parameter
-from sparkdl.nn.layers.pooling import (
-    AdaptiveAvgPool1D,
-    AdaptiveAvgPool2D,
-    AdaptiveMaxPool1D,
-    AdaptiveMaxPool2D,
-    AvgPool2D,
-    GlobalAvgPool,
-    MaxPool2D,
-)
-from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
-from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
-from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
-from sparkdl.nn.layers.tabular import TableEmbedding
-from sparkdl.nn.layers.text_readers import PairEncoder, WordEncoder
-from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
-from sparkdl.nn.layers.transformer import TransformerBlock
-from sparkdl.nn.layout import Layout, ParameterSegment
-from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
-from sparkdl.nn.losses.contrastive import InBatchContrastive
-from sparkdl.nn.losses.focal import Focal
-from sparkdl.nn.losses.function import FunctionLoss
-from sparkdl.nn.losses.graph import GraphLoss
-from sparkdl.nn.losses.joint import Joint, Reconstruction
-from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
-from sparkdl.nn.losses.pixels import PerPixel, PerStep
-from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
-from sparkdl.nn.losses.sampled_softmax import SampledSoftmax
-from sparkdl.nn.losses.standardized import (
-    AsinhScaled,
-    Standardized,
-    adapt_to_target_scale,
-    has_affine_output,
-    unwrap_loss,
-)
-from sparkdl.nn.losses.token_mean import TokenMean
-from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
-from sparkdl.nn.model import BatchLossTotals, Model
-from sparkdl.nn.summary import format_parameter_table, summary
-from sparkdl.nn.testing import check_layer, check_loss
-from sparkdl.nn.torch.importing import from_torch
-from sparkdl.nn.transforms.fold import fuse_for_inference
-from sparkdl.nn.transforms.torchvision import from_torchvision
-from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, unfreeze
+from sparkdl.nn.summary import summary
+
+if TYPE_CHECKING:
+    from sparkdl._typing import Array, Shape
+    from sparkdl.inputs import Input, Inputs
+    from sparkdl.nn import initializers
+    from sparkdl.nn._autodiff.layers import apply_layer
+    from sparkdl.nn._autodiff.traced import stop_gradient
+    from sparkdl.nn.codec import decode_layer, decode_loss, encode
+    from sparkdl.nn.containers.checkpointed import Checkpointed
+    from sparkdl.nn.containers.graph import Graph, Node
+    from sparkdl.nn.containers.operator_graph import OperatorGraph
+    from sparkdl.nn.containers.sequential import Concat, Container, NamedSublayer, Residual, Sequential
+    from sparkdl.nn.cost import Cost
+    from sparkdl.nn.gradients import Grads
+    from sparkdl.nn.initializers import (
+        Constant,
+        GlorotNormal,
+        GlorotUniform,
+        HeNormal,
+        HeUniform,
+        LecunNormal,
+        LecunUniform,
+        MemberUniform,
+        Ones,
+        Orthogonal,
+        RandomNormal,
+        Signs,
+        Zeros,
+    )
+    from sparkdl.nn.layer import (
+        CommunicationHooks,
+        Ctx,
+        Initializer,
+        Layer,
+        Params,
+        ParamSpec,
+        SpanProfiler,
+        config_name_of,
+    )
+    from sparkdl.nn.layers.activation import (
+        ELU,
+        GELU,
+        Arctan,
+        Arctanh,
+        LeakyReLU,
+        Log,
+        LogSigmoid,
+        LogSoftmax,
+        ReLU,
+        Sigmoid,
+        SiLU,
+        Softmax,
+        Softplus,
+        Tanh,
+    )
+    from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding
+    from sparkdl.nn.layers.batch_ensemble import MemberDense, MemberMean, Members
+    from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+    from sparkdl.nn.layers.conv1d import AvgPool1D, Conv1D, Conv1DTranspose, MaxPool1D
+    from sparkdl.nn.layers.conv3d import AvgPool3D, Conv3D, MaxPool3D
+    from sparkdl.nn.layers.cross_attention import CrossAttention
+    from sparkdl.nn.layers.decoder import TextDecoder
+    from sparkdl.nn.layers.dense import Dense
+    from sparkdl.nn.layers.dropout import Dropout
+    from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+    from sparkdl.nn.layers.embedding import Embedding
+    from sparkdl.nn.layers.embedding_bag import EmbeddingBag
+    from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
+    from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
+    from sparkdl.nn.layers.locally_connected import LocallyConnected2D
+    from sparkdl.nn.layers.next_item import NextItem
+    from sparkdl.nn.layers.normalization import BatchNorm
+    from sparkdl.nn.layers.parameter import Expand, Parameter
+    from sparkdl.nn.layers.pooling import (
+        AdaptiveAvgPool1D,
+        AdaptiveAvgPool2D,
+        AdaptiveMaxPool1D,
+        AdaptiveMaxPool2D,
+        AvgPool2D,
+        GlobalAvgPool,
+        MaxPool2D,
+    )
+    from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
+    from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
+    from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slice, Take
+    from sparkdl.nn.layers.tabular import TableEmbedding
+    from sparkdl.nn.layers.text_readers import PairEncoder, WordEncoder
+    from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
+    from sparkdl.nn.layers.transformer import TransformerBlock
+    from sparkdl.nn.layout import Layout, ParameterSegment
+    from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
+    from sparkdl.nn.losses.contrastive import InBatchContrastive
+    from sparkdl.nn.losses.focal import Focal
+    from sparkdl.nn.losses.function import FunctionLoss
+    from sparkdl.nn.losses.graph import GraphLoss
+    from sparkdl.nn.losses.joint import Joint, Reconstruction
+    from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
+    from sparkdl.nn.losses.pixels import PerPixel, PerStep
+    from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
+    from sparkdl.nn.losses.sampled_softmax import SampledSoftmax
+    from sparkdl.nn.losses.standardized import (
+        AsinhScaled,
+        Standardized,
+        adapt_to_target_scale,
+        has_affine_output,
+        unwrap_loss,
+    )
+    from sparkdl.nn.losses.token_mean import TokenMean
+    from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
+    from sparkdl.nn.model import BatchLossTotals, Model
+    from sparkdl.nn.summary import format_parameter_table
+    from sparkdl.nn.testing import check_layer, check_loss
+    from sparkdl.nn.torch.importing import from_torch
+    from sparkdl.nn.transforms.fold import fuse_for_inference
+    from sparkdl.nn.transforms.torchvision import from_torchvision
+    from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, unfreeze
+
+export_lazily(__name__, build_attribute_error)
 
 __all__ = [
     "ELU",
@@ -287,10 +292,3 @@ __all__ = [
     "unfreeze",
     "unwrap_loss",
 ]
-
-if not TYPE_CHECKING:  # a module __getattr__ would make type checkers accept any name
-
-    def __getattr__(name: str) -> Any:
-        if name == "onnx":  # imported on first use
-            return importlib.import_module("sparkdl.nn.onnx")
-        raise build_attribute_error(name, __all__)

@@ -2,7 +2,7 @@
 
 An object is stored as `{"kind": "conv2d", "filters": 8, ...}`, with the fields that differ from their defaults. A
 custom class is stored with its module, as `{"kind": "my_layers:Scale"}`, and must be defined before loading. Stored
-data imports no module outside `sparkdl.apps`, and runs nothing but constructors.
+data imports no module outside `sparkdl.apps` and `sparkdl.nn`, and runs nothing but constructors.
 """
 
 from __future__ import annotations
@@ -19,199 +19,159 @@ from sparkdl._text import format_suggestion
 from sparkdl.codec import ClassRegistry, ConfigLocation, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
-from sparkdl.nn import initializers
-from sparkdl.nn.containers import checkpointed, graph, operator_graph, sequential
+from sparkdl.lazy import LazyRegistry
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
-from sparkdl.nn.layers import (
-    activation,
-    attention,
-    batch_ensemble,
-    conv,
-    conv1d,
-    conv3d,
-    cross_attention,
-    decoder,
-    dense,
-    dropout,
-    elementwise,
-    embedding,
-    embedding_bag,
-    encoders,
-    layer_norm,
-    locally_connected,
-    next_item,
-    normalization,
-    parameter,
-    pooling,
-    recurrent,
-    resize,
-    shape,
-    tabular,
-    text_readers,
-    tokens,
-    transformer,
-)
-from sparkdl.nn.losses import (
-    basic,
-    contrastive,
-    focal,
-    function,
-    joint,
-    margin,
-    pixels,
-    regression,
-    sampled_softmax,
-    standardized,
-    token_mean,
-    vector,
-)
-from sparkdl.nn.losses import graph as graph_loss
 from sparkdl.nn.losses.basic import Loss
-from sparkdl.nn.operators import guards, program
 
 CustomClasses = Mapping[str, type] | Iterable[type]
 
 
-def _map_config_names_to_classes(*classes: type) -> dict[str, type[Any]]:
-    return {config_name_of(cls): cls for cls in classes}
+def _register(*paths: str) -> LazyRegistry[type[Any]]:
+    """Name the classes at these paths, "module:Class" within `sparkdl.nn`. Each is imported when it is first used."""
+    return LazyRegistry({to_snake_case(path.partition(":")[2]): f"sparkdl.nn.{path}" for path in paths})
 
 
-LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
-    activation.LogSoftmax,
-    activation.ReLU,
-    activation.Sigmoid,
-    activation.Softmax,
-    activation.Tanh,
-    pooling.AdaptiveAvgPool1D,
-    pooling.AdaptiveAvgPool2D,
-    pooling.AdaptiveMaxPool1D,
-    pooling.AdaptiveMaxPool2D,
-    attention.MultiHeadAttention,
-    attention.PositionalEncoding,
-    checkpointed.Checkpointed,
-    sequential.Concat,
-    sequential.Residual,
-    sequential.Sequential,
-    conv.Conv2D,
-    conv1d.AvgPool1D,
-    conv1d.Conv1D,
-    conv1d.Conv1DTranspose,
-    conv1d.MaxPool1D,
-    conv.Conv2DTranspose,
-    cross_attention.CrossAttention,
-    dense.Dense,
-    dropout.Dropout,
-    elementwise.Affine,
-    elementwise.Clip,
-    elementwise.Elementwise,
-    elementwise.HardSwish,
-    elementwise.PReLU,
-    elementwise.Power,
-    embedding.Embedding,
-    embedding_bag.EmbeddingBag,
-    encoders.ImageEncoder,
-    encoders.TextEncoder,
-    decoder.TextDecoder,
-    text_readers.PairEncoder,
-    text_readers.WordEncoder,
-    encoders.VisionTransformer,
-    graph.Graph,
-    operator_graph.OperatorGraph,
-    layer_norm.GroupNorm,
-    layer_norm.LayerNorm,
-    layer_norm.RMSNorm,
-    locally_connected.LocallyConnected2D,
-    normalization.BatchNorm,
-    parameter.Expand,
-    parameter.Parameter,
-    pooling.AvgPool2D,
-    pooling.GlobalAvgPool,
-    pooling.MaxPool2D,
-    activation.ELU,
-    activation.GELU,
-    activation.Arctan,
-    activation.Arctanh,
-    activation.LeakyReLU,
-    activation.Log,
-    activation.LogSigmoid,
-    activation.SiLU,
-    activation.Softplus,
-    recurrent.GRU,
-    recurrent.LSTM,
-    recurrent.SimpleRNN,
-    shape.Reduce,
-    resize.Crop2D,
-    resize.PadChannels,
-    resize.UpSample2D,
-    resize.ZeroPad2D,
-    shape.Pad,
-    shape.Slice,
-    shape.Take,
-    shape.Flatten,
-    shape.Permute,
-    batch_ensemble.MemberDense,
-    batch_ensemble.Members,
-    shape.Reshape,
-    tabular.TableEmbedding,
-    tokens.FeatureTokens,
-    tokens.ListTokens,
-    tokens.MarkSteps,
-    transformer.TransformerBlock,
-    conv3d.AvgPool3D,
-    conv3d.Conv3D,
-    conv3d.MaxPool3D,
-    next_item.NextItem,
+LAYERS = _register(
+    "layers.activation:LogSoftmax",
+    "layers.activation:ReLU",
+    "layers.activation:Sigmoid",
+    "layers.activation:Softmax",
+    "layers.activation:Tanh",
+    "layers.pooling:AdaptiveAvgPool1D",
+    "layers.pooling:AdaptiveAvgPool2D",
+    "layers.pooling:AdaptiveMaxPool1D",
+    "layers.pooling:AdaptiveMaxPool2D",
+    "layers.attention:MultiHeadAttention",
+    "layers.attention:PositionalEncoding",
+    "containers.checkpointed:Checkpointed",
+    "containers.sequential:Concat",
+    "containers.sequential:Residual",
+    "containers.sequential:Sequential",
+    "layers.conv:Conv2D",
+    "layers.conv1d:AvgPool1D",
+    "layers.conv1d:Conv1D",
+    "layers.conv1d:Conv1DTranspose",
+    "layers.conv1d:MaxPool1D",
+    "layers.conv:Conv2DTranspose",
+    "layers.cross_attention:CrossAttention",
+    "layers.dense:Dense",
+    "layers.dropout:Dropout",
+    "layers.elementwise:Affine",
+    "layers.elementwise:Clip",
+    "layers.elementwise:Elementwise",
+    "layers.elementwise:HardSwish",
+    "layers.elementwise:PReLU",
+    "layers.elementwise:Power",
+    "layers.embedding:Embedding",
+    "layers.embedding_bag:EmbeddingBag",
+    "layers.encoders:ImageEncoder",
+    "layers.encoders:TextEncoder",
+    "layers.decoder:TextDecoder",
+    "layers.text_readers:PairEncoder",
+    "layers.text_readers:WordEncoder",
+    "layers.encoders:VisionTransformer",
+    "containers.graph:Graph",
+    "containers.operator_graph:OperatorGraph",
+    "layers.layer_norm:GroupNorm",
+    "layers.layer_norm:LayerNorm",
+    "layers.layer_norm:RMSNorm",
+    "layers.locally_connected:LocallyConnected2D",
+    "layers.normalization:BatchNorm",
+    "layers.parameter:Expand",
+    "layers.parameter:Parameter",
+    "layers.pooling:AvgPool2D",
+    "layers.pooling:GlobalAvgPool",
+    "layers.pooling:MaxPool2D",
+    "layers.activation:ELU",
+    "layers.activation:GELU",
+    "layers.activation:Arctan",
+    "layers.activation:Arctanh",
+    "layers.activation:LeakyReLU",
+    "layers.activation:Log",
+    "layers.activation:LogSigmoid",
+    "layers.activation:SiLU",
+    "layers.activation:Softplus",
+    "layers.recurrent:GRU",
+    "layers.recurrent:LSTM",
+    "layers.recurrent:SimpleRNN",
+    "layers.shape:Reduce",
+    "layers.resize:Crop2D",
+    "layers.resize:PadChannels",
+    "layers.resize:UpSample2D",
+    "layers.resize:ZeroPad2D",
+    "layers.shape:Pad",
+    "layers.shape:Slice",
+    "layers.shape:Take",
+    "layers.shape:Flatten",
+    "layers.shape:Permute",
+    "layers.batch_ensemble:MemberDense",
+    "layers.batch_ensemble:Members",
+    "layers.shape:Reshape",
+    "layers.tabular:TableEmbedding",
+    "layers.tokens:FeatureTokens",
+    "layers.tokens:ListTokens",
+    "layers.tokens:MarkSteps",
+    "layers.transformer:TransformerBlock",
+    "layers.conv3d:AvgPool3D",
+    "layers.conv3d:Conv3D",
+    "layers.conv3d:MaxPool3D",
+    "layers.next_item:NextItem",
 )
-LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
-    joint.Joint,
-    joint.Reconstruction,
-    basic.BinaryCrossEntropy,
-    basic.Huber,
-    basic.MAE,
-    basic.MSE,
-    basic.SoftmaxCrossEntropy,
-    focal.Focal,
-    pixels.PerPixel,
-    pixels.PerStep,
-    token_mean.TokenMean,
-    function.FunctionLoss,
-    graph_loss.GraphLoss,
-    margin.BinaryHinge,
-    margin.Hinge,
-    margin.Triplet,
-    contrastive.InBatchContrastive,
-    batch_ensemble.MemberMean,
-    regression.Poisson,
-    regression.Quantile,
-    regression.Tweedie,
-    standardized.Standardized,
-    standardized.AsinhScaled,
-    vector.CosineDistance,
-    vector.KLDivergence,
-    sampled_softmax.SampledSoftmax,
+LOSSES = _register(
+    "losses.joint:Joint",
+    "losses.joint:Reconstruction",
+    "losses.basic:BinaryCrossEntropy",
+    "losses.basic:Huber",
+    "losses.basic:MAE",
+    "losses.basic:MSE",
+    "losses.basic:SoftmaxCrossEntropy",
+    "losses.focal:Focal",
+    "losses.pixels:PerPixel",
+    "losses.pixels:PerStep",
+    "losses.token_mean:TokenMean",
+    "losses.function:FunctionLoss",
+    "losses.graph:GraphLoss",
+    "losses.margin:BinaryHinge",
+    "losses.margin:Hinge",
+    "losses.margin:Triplet",
+    "losses.contrastive:InBatchContrastive",
+    "layers.batch_ensemble:MemberMean",
+    "losses.regression:Poisson",
+    "losses.regression:Quantile",
+    "losses.regression:Tweedie",
+    "losses.standardized:Standardized",
+    "losses.standardized:AsinhScaled",
+    "losses.vector:CosineDistance",
+    "losses.vector:KLDivergence",
+    "losses.sampled_softmax:SampledSoftmax",
 )
-INITIALIZERS: dict[str, type[Any]] = _map_config_names_to_classes(
-    initializers.Constant,
-    initializers.GlorotNormal,
-    initializers.GlorotUniform,
-    initializers.HeNormal,
-    initializers.HeUniform,
-    initializers.LecunNormal,
-    initializers.LecunUniform,
-    initializers.MemberUniform,
-    initializers.Ones,
-    initializers.Orthogonal,
-    initializers.RandomNormal,
-    initializers.Signs,
-    initializers.Zeros,
+INITIALIZERS = _register(
+    "initializers:Constant",
+    "initializers:GlorotNormal",
+    "initializers:GlorotUniform",
+    "initializers:HeNormal",
+    "initializers:HeUniform",
+    "initializers:LecunNormal",
+    "initializers:LecunUniform",
+    "initializers:MemberUniform",
+    "initializers:Ones",
+    "initializers:Orthogonal",
+    "initializers:RandomNormal",
+    "initializers:Signs",
+    "initializers:Zeros",
 )
 
 # Other dataclasses that appear in layer fields.
-PARTS: dict[str, type[Any]] = _map_config_names_to_classes(
-    Input, graph.Node, program.Step, program.Variable, program.Argument, guards.Guard, guards.Branch
+PARTS = LazyRegistry[type[Any]]({"input": Input}) | _register(
+    "containers.graph:Node",
+    "operators.program:Step",
+    "operators.program:Variable",
+    "operators.program:Argument",
+    "operators.guards:Guard",
+    "operators.guards:Branch",
 )
-BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
-_LOSS_PARTS = {**LOSSES, **_map_config_names_to_classes(operator_graph.OperatorGraph), **PARTS}
+BUILT_IN = LAYERS | LOSSES | INITIALIZERS | PARTS
+_LOSS_PARTS = LOSSES | _register("containers.operator_graph:OperatorGraph") | PARTS
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
 LEGACY_KINDS = frozenset({
@@ -265,7 +225,7 @@ def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_class_registry({**LAYERS, **INITIALIZERS, **PARTS}, None, custom, legacy)
+    nested = _build_class_registry(LAYERS | INITIALIZERS | PARTS, None, custom, legacy)
     schema = Schema({Layer: _build_class_registry(LAYERS, Layer, custom, legacy)}, tagged=nested)
     layer: Layer = schema.convert(Layer, data, ConfigLocation("", "layer", python=True))
     return layer
@@ -292,14 +252,14 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
 
 
 def _build_class_registry(
-    built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool
+    built_in: LazyRegistry[type[Any]], base: type | None, custom: CustomClasses | None, legacy: bool
 ) -> ClassRegistry:
     """Build the registry that maps stored class names to built-in and custom classes.
 
     Custom classes must derive from `base`. If `base` is None, layers, losses and initializers are all allowed.
     """
     supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
-    classes = {kind: cls for kind, cls in built_in.items() if not legacy or kind in LEGACY_KINDS}
+    classes = {kind: built_in[kind] for kind in built_in if kind in LEGACY_KINDS} if legacy else built_in
 
     def find_custom_class(stored_name: str, location: ConfigLocation) -> type:
         module, _, qualname = stored_name.rpartition(":")
@@ -307,7 +267,7 @@ def _build_class_registry(
         for key, cls in supplied.items():
             if key in (stored_name, name, to_snake_case(name)) or (module and cls.__name__ == name):
                 return cls
-        argument = "losses" if built_in in (LOSSES, _LOSS_PARTS) else "layers"
+        argument = "losses" if built_in is LOSSES or built_in is _LOSS_PARTS else "layers"
         if not module and not legacy:
             raise ConfigError(
                 f"{location.key}: unknown kind {stored_name!r}. "
@@ -337,7 +297,7 @@ def _list_candidate_classes(module: str, qualname: str) -> list[type]:
     The exact match comes first. Other classes with the same name follow, most recently defined first.
     """
     module = resolve_moved_module(module)
-    if module.startswith("sparkdl.apps."):  # no other module is imported, since that runs code
+    if module.startswith(("sparkdl.apps.", "sparkdl.nn.")):  # no other module is imported, since that runs code
         with suppress(ModuleNotFoundError):
             importlib.import_module(module)
     exact: Any = sys.modules.get(module)

@@ -1,30 +1,37 @@
 """Optimizers, learning rate schedules and gradient clipping, operating on flat parameter vectors."""
 
-from sparkdl.fields import Interval
-from sparkdl.optim.adadelta import Adadelta
-from sparkdl.optim.adagrad import AdaGrad
-from sparkdl.optim.adam import Adam, AdamW, Nadam
-from sparkdl.optim.base import Optimizer, Segment, State
-from sparkdl.optim.blocks import ParameterSpan, norm
-from sparkdl.optim.clip import Clip, clip_by_norm, clip_by_value
-from sparkdl.optim.layerwise import LAMB, LARS
-from sparkdl.optim.muon import Muon
-from sparkdl.optim.outer import BMUF, OUTER, Average, DiLoCo, Elastic, OuterOptimizer, SlowMo
-from sparkdl.optim.registry import OPTIMIZERS, SCHEDULES
-from sparkdl.optim.rmsprop import RMSProp
-from sparkdl.optim.rule import ElementwiseRule, Rule
-from sparkdl.optim.schedules import (
-    ConstantRate,
-    Cosine,
-    MultiStep,
-    OneCycle,
-    OnPlateau,
-    Polynomial,
-    Schedule,
-    StepDecay,
-    WarmUp,
-)
-from sparkdl.optim.sgd import SGD
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from sparkdl.fields import Interval
+    from sparkdl.optim.adadelta import Adadelta
+    from sparkdl.optim.adagrad import AdaGrad
+    from sparkdl.optim.adam import Adam, AdamW, Nadam
+    from sparkdl.optim.base import Optimizer, Segment, State
+    from sparkdl.optim.blocks import ParameterSpan, norm
+    from sparkdl.optim.clip import Clip, clip_by_norm, clip_by_value
+    from sparkdl.optim.layerwise import LAMB, LARS
+    from sparkdl.optim.muon import Muon
+    from sparkdl.optim.outer import BMUF, OUTER, Average, DiLoCo, Elastic, OuterOptimizer, SlowMo
+    from sparkdl.optim.registry import OPTIMIZERS, SCHEDULES
+    from sparkdl.optim.rmsprop import RMSProp
+    from sparkdl.optim.rule import ElementwiseRule, Rule
+    from sparkdl.optim.schedules import (
+        ConstantRate,
+        Cosine,
+        MultiStep,
+        OneCycle,
+        OnPlateau,
+        Polynomial,
+        Schedule,
+        StepDecay,
+        WarmUp,
+    )
+    from sparkdl.optim.sgd import SGD
+
+export_lazily(__name__)
 
 __all__ = [
     "BMUF",

@@ -1,8 +1,15 @@
 """Pretrained text and image encoders from the Hugging Face Hub or a local folder, without PyTorch."""
 
-from sparkdl.pretrained.encoder import Encoder
-from sparkdl.pretrained.images import ImageProcessor
-from sparkdl.pretrained.loading import load
-from sparkdl.pretrained.tokenizer import Tokenizer, Tokens
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from sparkdl.pretrained.encoder import Encoder
+    from sparkdl.pretrained.images import ImageProcessor
+    from sparkdl.pretrained.loading import load
+    from sparkdl.pretrained.tokenizer import Tokenizer, Tokens
+
+export_lazily(__name__)
 
 __all__ = ["Encoder", "ImageProcessor", "Tokenizer", "Tokens", "load"]

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
+from sparkdl.lazy import LazyRegistry
 from sparkdl.samplers.base import Sampler
-from sparkdl.samplers.evolution import Evolution
-from sparkdl.samplers.halving import SuccessiveHalving
-from sparkdl.samplers.independent import GridSearch, RandomSearch
-from sparkdl.samplers.optuna_search import OptunaSearch
-from sparkdl.samplers.population import PopulationBased
 
-SAMPLERS: Mapping[str, type[Sampler]] = {
-    "random": RandomSearch,
-    "grid": GridSearch,
-    "asha": SuccessiveHalving,
-    "population": PopulationBased,
-    "evolution": Evolution,
-    "optuna": OptunaSearch,
-}
+SAMPLERS = LazyRegistry[type[Sampler]](
+    {
+        "random": "sparkdl.samplers.independent:RandomSearch",
+        "grid": "sparkdl.samplers.independent:GridSearch",
+        "asha": "sparkdl.samplers.halving:SuccessiveHalving",
+        "population": "sparkdl.samplers.population:PopulationBased",
+        "evolution": "sparkdl.samplers.evolution:Evolution",
+        "optuna": "sparkdl.samplers.optuna_search:OptunaSearch",
+    }
+)

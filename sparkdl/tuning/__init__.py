@@ -1,23 +1,31 @@
 """Hyperparameter search, ensembles and knowledge distillation."""
 
-from sparkdl.samplers import (
-    Evolution,
-    GridSearch,
-    Integers,
-    LogIntegers,
-    LogUniform,
-    OneOf,
-    OptunaSearch,
-    PopulationBased,
-    RandomSearch,
-    SuccessiveHalving,
-    Uniform,
-)
-from sparkdl.tuning.distillation import DistillationResult, distill
-from sparkdl.tuning.ensembles import ensemble
-from sparkdl.tuning.results import SearchResult
-from sparkdl.tuning.search import fit_ensemble, run_search, search
-from sparkdl.tuning.settings import TrialSettings
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import export_lazily
+from sparkdl.tuning.search import search
+
+if TYPE_CHECKING:
+    from sparkdl.samplers import (
+        Evolution,
+        GridSearch,
+        Integers,
+        LogIntegers,
+        LogUniform,
+        OneOf,
+        OptunaSearch,
+        PopulationBased,
+        RandomSearch,
+        SuccessiveHalving,
+        Uniform,
+    )
+    from sparkdl.tuning.distillation import DistillationResult, distill
+    from sparkdl.tuning.ensembles import ensemble
+    from sparkdl.tuning.results import SearchResult
+    from sparkdl.tuning.search import fit_ensemble, run_search
+    from sparkdl.tuning.settings import TrialSettings
+
+export_lazily(__name__)
 
 __all__ = [
     "DistillationResult",

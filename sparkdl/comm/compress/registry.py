@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from sparkdl.comm.compress.base import Compressor
-from sparkdl.comm.compress.cast import BFloat16, Float16, Int8, Uncompressed
-from sparkdl.comm.compress.powersgd import PowerSGD
-from sparkdl.comm.compress.sign import OneBit
-from sparkdl.comm.compress.sparse import DGC, RandomK, Threshold, TopK
-from sparkdl.comm.compress.stochastic import QSGD, TernGrad
+from sparkdl.lazy import LazyRegistry
 
-COMPRESSORS: dict[str, type[Compressor]] = {
-    "none": Uncompressed,
-    "fp16": Float16,
-    "bf16": BFloat16,
-    "int8": Int8,
-    "qsgd": QSGD,
-    "terngrad": TernGrad,
-    "one_bit": OneBit,
-    "power_sgd": PowerSGD,
-    "top_k": TopK,
-    "random_k": RandomK,
-    "dgc": DGC,
-    "threshold": Threshold,
-}
+COMPRESSORS = LazyRegistry[type[Compressor]](
+    {
+        "none": "sparkdl.comm.compress.cast:Uncompressed",
+        "fp16": "sparkdl.comm.compress.cast:Float16",
+        "bf16": "sparkdl.comm.compress.cast:BFloat16",
+        "int8": "sparkdl.comm.compress.cast:Int8",
+        "qsgd": "sparkdl.comm.compress.stochastic:QSGD",
+        "terngrad": "sparkdl.comm.compress.stochastic:TernGrad",
+        "one_bit": "sparkdl.comm.compress.sign:OneBit",
+        "power_sgd": "sparkdl.comm.compress.powersgd:PowerSGD",
+        "top_k": "sparkdl.comm.compress.sparse:TopK",
+        "random_k": "sparkdl.comm.compress.sparse:RandomK",
+        "dgc": "sparkdl.comm.compress.sparse:DGC",
+        "threshold": "sparkdl.comm.compress.sparse:Threshold",
+    }
+)

@@ -190,7 +190,6 @@ ENTRY_POINTS_OF_APPS = {
     "sparkdl/api/model.py": {"recommendation"},  # for type checkers only
 }
 REGISTRIES = {
-    "sparkdl/__init__.py",
     "sparkdl/tasks/registry.py",
     "sparkdl/api/training/presets.py",
     "sparkdl/api/training/recipes/inputs.py",
