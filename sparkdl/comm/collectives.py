@@ -21,7 +21,7 @@ from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
 from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute_schedule
 from sparkdl.comm.schedules.bruck import choose_allgather
 from sparkdl.comm.topology import RankPlacement
-from sparkdl.comm.transport.base import SendHandle, Transport
+from sparkdl.comm.transport.base import SendHandle, Transport, wait_for_all
 from sparkdl.errors import InvalidValueError
 
 Reduction = Literal["sum", "mean", "max"]
@@ -340,8 +340,7 @@ def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None
             t.recv(source, tag, received[source])
         while len(pending) > MAX_IN_FLIGHT:
             pending.popleft().wait()
-    for each in pending:
-        each.wait()
+    wait_for_all(pending)
     return received
 
 

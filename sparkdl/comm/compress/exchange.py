@@ -14,7 +14,7 @@ from sparkdl.comm.collectives import allgather, allgatherv, allreduce
 from sparkdl.comm.compress.base import Compressor, SummableCompressor, SumRanks, is_finite, is_nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.schedules import chunk_bounds
-from sparkdl.comm.transport.base import Transport
+from sparkdl.comm.transport.base import Transport, wait_for_all
 from sparkdl.comm.transport.metered import MeteredTransport
 
 RANDOM_STREAM = 0xC0  # separates this random stream from others with the same seed
@@ -171,8 +171,7 @@ def _reduce_scatter_then_allgather(
         if incoming.size:
             t.recv(source, tag, incoming)
             compressor.decode_and_add(total, incoming)
-    for send in sends:
-        send.wait()
+    wait_for_all(sends)
     offsets = (
         0,
         *np.cumsum([compressor.compressed_nbytes(stop - start, gradient.itemsize) for start, stop in chunks]).tolist(),

@@ -13,7 +13,7 @@ from sparkdl.comm.compress import CompressionTraffic, Compressor, CompressorStat
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.weights import mixing_weights
-from sparkdl.comm.transport.base import Transport
+from sparkdl.comm.transport.base import Transport, wait_for_all
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.core.gossip import find_peers
 from sparkdl.errors import InvalidValueError
@@ -61,8 +61,7 @@ def push_sum_average(t: Transport, topology: Topology, vec: Array, weight: float
     total = share.copy()
     for source in sources:
         t.recv_reduce(source, tag, total, "sum")
-    for send in sends:
-        send.wait()
+    wait_for_all(sends)
     vec[...] = total[:-1]
     return float(total[-1])
 
@@ -135,8 +134,7 @@ def compressed_gossip_average(
         t.recv(source, tag, count := np.empty(1, np.int64))
         t.recv(source, tag, incoming := np.empty(int(count[0]), np.uint8))
         compressor.decode_and_add(state["neighbourhood"], incoming, weight)
-    for send in sends:
-        send.wait()
+    wait_for_all(sends)
     change = state["neighbourhood"] - state["public"]
     change *= rate
     vec += change

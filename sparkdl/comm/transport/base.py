@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Protocol
 
@@ -19,6 +19,12 @@ class SendHandle(Protocol):
     """A send in progress. Its buffer may be reused once `wait` returns."""
 
     def wait(self) -> None: ...
+
+
+def wait_for_all(sends: Iterable[SendHandle]) -> None:
+    """Block until the buffers of all `sends` may be reused."""
+    for send in sends:
+        send.wait()
 
 
 class Transport(ABC):

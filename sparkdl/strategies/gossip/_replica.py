@@ -18,6 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
 from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.mixing import measure_distance_from_mean
+from sparkdl.comm.transport.base import wait_for_all
 from sparkdl.core.gossip import Peers
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
@@ -169,6 +170,5 @@ class Replica(EmbeddingExchange):
             if peer in peers.weights:
                 with self.lock:
                     self._hops_left[their_rows] = np.maximum(self._hops_left[their_rows], hops_left)
-        for send in sends:
-            send.wait()
+        wait_for_all(sends)
         return selections

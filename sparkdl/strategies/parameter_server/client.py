@@ -14,6 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
+from sparkdl.comm.transport.base import wait_for_all
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactorCollector
 from sparkdl.train import EmbeddingWorkingSet
@@ -70,6 +71,14 @@ class PullReply(NamedTuple):
     stop: bool
 
 
+class PushTotals(NamedTuple):
+    """The total weight, the number and the summed loss of the samples that a push was computed from."""
+
+    weight: float
+    rows: float
+    loss: float
+
+
 def uses_error_feedback(compressor: Compressor) -> bool:
     """Return whether a compressor uses error feedback."""
     return compressor.error_feedback_policy != NoErrorFeedback()
@@ -84,23 +93,13 @@ class ServerClient(ABC):
         self._sequence = 0
 
     @abstractmethod
-    def push(
-        self,
-        vec: Array,
-        clock: int,
-        weight: float,
-        rows: float,
-        loss: float,
-        working: EmbeddingWorkingSet | None = None,
-    ) -> None:
+    def push(self, vec: Array, clock: int, totals: PushTotals, working: EmbeddingWorkingSet | None) -> None:
         """Send a gradient or parameter change to the servers, and block until `vec` can be reused.
 
         Args:
             vec: The entries of the trainable parameters, followed by the non-trainable buffers.
             clock: Index of the worker's push round, counted from 0.
-            weight: Total weight of the samples that `vec` was computed from.
-            rows: Number of those samples.
-            loss: Their summed loss.
+            totals: Sums over the samples that `vec` was computed from.
             working: With sparse embedding updates, identifies the embedding rows in `vec`.
         """
 
@@ -117,8 +116,7 @@ class ServerClient(ABC):
             self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
             answers.append(PullReply(int(reply[0]), bool(reply[1])))
             self._receive_weight_shard(k, params)
-        for each in pending:
-            each.wait()
+        wait_for_all(pending)
         return answers[0]
 
     @abstractmethod
@@ -179,30 +177,19 @@ class ContiguousShardClient(ServerClient):
         self._parts = [slice(a, b) for a, b in pairwise(bounds)]
         self._n, self._compressor, self._seed = bounds[-1], compressor, seed
         self._plain, self._factors = compressor == Uncompressed() and factors is None, factors
-        self._asks_weight, self._error_feedback = (
-            sums and uses_error_feedback(compressor),
-            uses_error_feedback(compressor),
-        )
+        self._error_feedback = uses_error_feedback(compressor)
+        self._asks_weight = sums and self._error_feedback
         self._residuals = memories
 
-    def push(
-        self,
-        vec: Array,
-        clock: int,
-        weight: float,
-        rows: float,
-        loss: float,
-        working: EmbeddingWorkingSet | None = None,
-    ) -> None:
+    def push(self, vec: Array, clock: int, totals: PushTotals, working: EmbeddingWorkingSet | None) -> None:
         self._sequence += 1
-        pending, divisors = [], self._fetch_gradient_normalizers(clock, weight, rows)
+        pending, divisors = [], self._fetch_gradient_normalizers(clock, totals.weight, totals.rows)
         for k, (rank, part) in enumerate(zip(self._ranks, self._parts, strict=True)):
             body = vec[part] if self._plain else self._encode_payload(k, vec[part], divisors[k])
-            rest = np.append(vec[self._n :] if k == 0 else vec[:0], np.array([weight, rows, loss], vec.dtype))
+            rest = np.append(vec[self._n :] if k == 0 else vec[:0], np.array(totals, vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=0 if self._plain else body.nbytes)
             pending += [self.meter.isend(rank, TAG, each) for each in (header.to_array(), body, rest)]
-        for each in pending:
-            each.wait()
+        wait_for_all(pending)
 
     def _receive_weight_shard(self, server_index: int, params: Array) -> None:
         self.meter.recv(self._ranks[server_index], TAG, params[self._parts[server_index]])
@@ -234,8 +221,7 @@ class ContiguousShardClient(ServerClient):
         totals = np.empty((len(self._ranks), 1))
         for rank, total in zip(self._ranks, totals, strict=True):
             self.meter.recv(rank, TAG, total)
-        for each in pending:
-            each.wait()
+        wait_for_all(pending)
         return [float(total[0]) for total in totals]
 
     def _encode_payload(self, server_index: int, vec: Array, divisor: float) -> Array:

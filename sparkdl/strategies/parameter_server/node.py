@@ -26,7 +26,6 @@ from sparkdl.strategies.parameter_server.clocks import SynchronousShard
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours
 from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
 from sparkdl.strategies.parameter_server.tables import RowWiseSharding
-from sparkdl.train import EmbeddingWorkingSet
 
 PART = "part/"  # key prefix of server shards in the state that survivors report
 
@@ -106,22 +105,6 @@ class ParameterServerSession:
     def embedding_sharding(self) -> RowWiseSharding | None:
         """The row-wise sharding if embedding tables are updated sparsely, and otherwise None."""
         return self._slices if isinstance(self._slices, RowWiseSharding) else None
-
-    def push(
-        self,
-        vec: Array,
-        clock: int,
-        weight: float,
-        rows: float,
-        loss: float,
-        working: EmbeddingWorkingSet | None = None,
-    ) -> None:
-        """Send a gradient or weight change to the servers. If several ranks act as one worker, only the first sends.
-
-        See `ServerClient.push` for the arguments.
-        """
-        if self._group.leads:
-            self.client.push(vec, clock, weight, rows, loss, working)
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
         """Fetch the weights from the servers into `params`, once the servers have completed `need` steps.

@@ -13,6 +13,7 @@ from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.blocks import norm
+from sparkdl.strategies.parameter_server.client import PushTotals
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.slices import ServerSettings
 from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepStats, StepVector
@@ -178,8 +179,8 @@ class GradientPusher(EmbeddingExchange):
 
     def _push(self, vec: Array, sample_weight_sum: float, num_samples: int, loss_sum: float) -> None:
         started = time.perf_counter()
-        self.node.push(
-            vec, self.clock, sample_weight_sum, num_samples, loss_sum if np.isfinite(loss_sum) else 0.0, self._working
-        )
+        if self.group.leads:  # if several ranks act as one worker, only the first sends
+            totals = PushTotals(sample_weight_sum, num_samples, loss_sum if np.isfinite(loss_sum) else 0.0)
+            self.node.client.push(vec, self.clock, totals, self._working)
         self.clock += 1
         self.exposed_s += time.perf_counter() - started

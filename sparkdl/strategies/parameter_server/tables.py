@@ -13,12 +13,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Uncompressed
+from sparkdl.comm.transport.base import wait_for_all
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
-from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient
+from sparkdl.strategies.parameter_server.client import TAG, Dtypes, PushTotals, Request, RequestKind, ServerClient
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
 from sparkdl.strategies.parameter_server.weights import ShardState, Update, WeightShard, WorkerPush
@@ -118,15 +119,7 @@ class EmbeddingClient(ServerClient):
         self._common = [shards.get_dense_partition(k) for k in range(shards.size)]
         self._whole = whole
 
-    def push(
-        self,
-        vec: Array,
-        clock: int,
-        weight: float,
-        rows: float,
-        loss: float,
-        working: EmbeddingWorkingSet | None = None,
-    ) -> None:
+    def push(self, vec: Array, clock: int, totals: PushTotals, working: EmbeddingWorkingSet | None) -> None:
         assert working is not None
         self._sequence += 1
         pending = []
@@ -136,11 +129,10 @@ class EmbeddingClient(ServerClient):
             own = part.extract_from_full_vector(common)
             n = part.own.num_trainable
             body = np.concatenate([own[:n], working.gather_row_values(vec, at)])
-            rest = np.append(own[n:], np.array([weight, rows, loss], vec.dtype))
+            rest = np.append(own[n:], np.array(totals, vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=numbers.nbytes)
             pending += [self.meter.isend(rank, TAG, each) for each in (header.to_array(), numbers, body, rest)]
-        for each in pending:
-            each.wait()
+        wait_for_all(pending)
 
     def fetch_rows(self, numbers: Sequence[Array], into: Sequence[Array]) -> None:
         """Fetch the embedding rows with indices `numbers[k]` from each parameter server k into `into[k]`."""
