@@ -103,3 +103,12 @@ def require_package(package: str, feature: str, error: type[SparkdlError] = Miss
         yield
     except ImportError as e:
         raise error(f"{feature} requires {package} on every host that runs it ({e}). Run pip install {package}") from e
+
+
+@contextmanager
+def reraise_as(error: type[SparkdlError], context: str, *caught: type[Exception]) -> Iterator[None]:
+    """Turn an exception of the types `caught` in the block into an `error` with the message "context: cause"."""
+    try:
+        yield
+    except caught as e:
+        raise error(f"{context}: {e}") from e

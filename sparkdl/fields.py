@@ -103,6 +103,18 @@ def check_positive(owner: str, name: str, value: object) -> None:
         raise InvalidValueError(f"{owner}({name}={value!r}): {name} must be an integer of at least 1.")
 
 
+def check_above_zero(owner: str, name: str, value: float) -> None:
+    """Raise InvalidValueError unless `value`, the argument `name` of `owner`, is finite and above 0."""
+    if not 0 < value < math.inf:
+        raise InvalidValueError(f"{owner}({name}={value}): {name} must be finite and above 0.")
+
+
+def check_not_negative(owner: str, name: str, value: float, noun: str = "") -> None:
+    """Raise InvalidValueError unless `value` is finite and at least 0. The rule calls it `noun`, or else `name`."""
+    if not 0 <= value < math.inf:
+        raise InvalidValueError(f"{owner}({name}={value}): {noun or name} must be finite and at least 0.")
+
+
 def check_choice(owner: str, name: str, value: object, allowed: Collection[object]) -> None:
     """Raise InvalidValueError unless `value` is in `allowed`.
 

@@ -15,7 +15,7 @@ import numpy as np
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.api.model import TrainedModel, is_occupied_by_non_model, write_model_folder
 from sparkdl.config import OutputConfig
-from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.errors import ConfigError, TrainingError, reraise_as
 from sparkdl.nn.codec import encode
 from sparkdl.train import FitSpec
 from sparkdl.train.checkpoint.model_io import is_model_path_taken
@@ -61,11 +61,9 @@ def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str 
 
 def check_model_can_be_saved(task: FitSpec, path: str) -> None:
     """Raise ConfigError before training if the network cannot be serialized or the disk is too full."""
-    try:
+    with reraise_as(ConfigError, "output.model", ValueError):
         for part in (task.model.net, task.model.loss):
             encode(part)
-    except ValueError as e:
-        raise ConfigError(f"output.model: {e}") from e
     size = task.model.layout.size * np.dtype(task.training.dtype).itemsize
     if (room := resolve_filesystem(path).room(path)) < size:
         raise ConfigError(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from sparkdl._plotting import create_subplots, escape_label, save_figure
-from sparkdl.errors import SparkdlError
+from sparkdl.errors import SparkdlError, reraise_as
 from sparkdl.planner.scaling import ScalingEstimate
 
 if TYPE_CHECKING:
@@ -39,10 +39,8 @@ def plot(estimates: Sequence[ScalingEstimate], path: str | None = None) -> Figur
     _style_axes(right, estimates, "efficiency (%)")
     right.set_ylim(0, 1.05 * max(100.0, *(100 * row.efficiency for row in estimates)))
     fig.legend(*left.get_legend_handles_labels(), frameon=False, loc="outside lower center", ncols=5)
-    try:
+    with reraise_as(SparkdlError, f"The plot cannot be written to {path}", OSError, ValueError):
         return save_figure(fig, path)
-    except (OSError, ValueError) as e:
-        raise SparkdlError(f"The plot cannot be written to {path}: {e}") from e
 
 
 def _style_axes(ax: Axes, estimates: Sequence[ScalingEstimate], ylabel: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from sparkdl.errors import InvalidValueError, require_package
+from sparkdl.errors import InvalidValueError, require_package, reraise_as
 from sparkdl.samplers import base
 from sparkdl.samplers.space import Distribution, Integers, LogIntegers, LogUniform, OneOf, Uniform
 
@@ -52,10 +52,8 @@ class OptunaSearch(base._CheckedSampler):
         if not (isinstance(sampler_class, type) and issubclass(sampler_class, optuna.samplers.BaseSampler)):
             known = [name for name in dir(optuna.samplers) if name.endswith("Sampler") and name != "BaseSampler"]
             raise InvalidValueError(f"sampler must be one of {', '.join(known)}; got {self.sampler!r}.")
-        try:
+        with reraise_as(InvalidValueError, f"OptunaSearch options must be arguments of {self.sampler}", TypeError):
             sampler = sampler_class(**{"seed": problem.seed, **self.options})
-        except TypeError as e:
-            raise InvalidValueError(f"OptunaSearch options must be arguments of {self.sampler}: {e}") from e
         verbosity = optuna.logging.get_verbosity()
         optuna.logging.set_verbosity(optuna.logging.WARNING)  # silences the "study created" message
         try:

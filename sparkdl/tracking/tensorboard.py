@@ -12,7 +12,7 @@ from typing import Any
 
 from sparkdl.api import TrainedModel
 from sparkdl.credentials import redact
-from sparkdl.errors import ConfigError, require_package
+from sparkdl.errors import ConfigError, require_package, reraise_as
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train.callbacks.base import Logs
 from sparkdl.train.state import TrainState
@@ -44,10 +44,8 @@ class TensorBoard(Tracker):
     def begin(self, run: TrainState) -> None:
         with require_package("tensorboardX", "tracking.tensorboard", ConfigError):
             import tensorboardX  # noqa: F401
-        try:
+        with reraise_as(ConfigError, "TensorBoard's folder cannot be written", OSError):
             os.makedirs(self.folder, exist_ok=True)
-        except OSError as e:
-            raise ConfigError(f"TensorBoard's folder cannot be written: {e}") from e
         self.path = None
         self._writer = None
         self._last_written = 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from sparkdl._typing import Shape
-from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.errors import ConfigError, InvalidValueError, reraise_as
 from sparkdl.nn import FeatureTokens, Graph, Layer, LocallyConnected2D, MemberDense, Model
 from sparkdl.nn.containers.sequential import Concat, Container
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
@@ -16,10 +16,8 @@ def bind_to_model(optimizer: Muon, model: Model) -> Muon:
     """Return an equal optimizer that knows the model's matrices. Raise ConfigError if a pattern matches none."""
     roles = _classify(model.net, model.in_shape, is_output=True)
     tables = find_embedding_lookups(model.net, model.in_shape)  # a sparse update sees only some of their rows
-    try:
+    with reraise_as(ConfigError, "optimizer.matrices", InvalidValueError):
         return optimizer._bind({name: role for name, role in roles.items() if name not in tables})
-    except InvalidValueError as e:
-        raise ConfigError(f"optimizer.matrices: {e}") from e
 
 
 def _classify(layer: Layer, in_shape: Shape, is_output: bool) -> dict[str, MatrixRole]:

@@ -25,7 +25,7 @@ from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
 from sparkdl.defaults.sources import Source
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.fields import COUNT, NATURAL, Interval, check_fields
 from sparkdl.tasks.analysis import MAX_MISTAKES, ErrorAnalysis
 from sparkdl.tasks.base import Task
@@ -112,10 +112,8 @@ class DenoisingTask(NetworkTask):
         return tuple(map(self.adapt_metric, metrics))
 
     def _parse_options(self, options: Mapping[str, Any]) -> Any:
-        try:
+        with reraise_as(ConfigError, f"[model] {self.name}", ValueError):
             return self.options(**options)
-        except ValueError as e:
-            raise ConfigError(f"[model] {self.name}: {e}") from e
 
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.label_columns) > 1 or spec.tags:

@@ -24,7 +24,7 @@ from sparkdl.apps.recommendation.spec import Interactions, check_count
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_text
 from sparkdl.defaults.sources import Source
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.tasks.groups import (
     Frame,
@@ -442,10 +442,8 @@ def _select_users(events: Frame, users: Frame, spec: Interactions) -> Frame:
 
 def _convert_users(users: pa.Table, events: Frame, column: str) -> pa.Table:
     """Convert user ids to their type in `events`, without loss."""
-    try:
+    with reraise_as(DataError, f"users must hold ids of the same type as column {column!r}", pa.ArrowException):
         return users.cast(pa.schema([(column, get_schema(events).field(column).type)]))
-    except pa.ArrowException as e:
-        raise DataError(f"users must hold ids of the same type as column {column!r}: {e}") from e
 
 
 def _convert_spark_users(users: Frame, events: Frame, column: str) -> Frame:

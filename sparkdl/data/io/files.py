@@ -52,7 +52,7 @@ from sparkdl.data.tables import opening
 from sparkdl.data.tables.options import check_unknown_options
 from sparkdl.data.tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.vision.values import IMAGE_NAME
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.limits import explain_memory_error
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
@@ -603,15 +603,13 @@ def list_data_files(path: str, declared_format: str | None) -> list[DataFile]:
     """List the files at a path in sorted order, without those that Spark ignores, such as `_SUCCESS`."""
     name = redact(path).rstrip("/")
     filesystem, root = arrow_filesystem(path)
-    try:
+    with reraise_as(DataError, f"Cannot list the files at {name}", OSError):
         entry_type = filesystem.get_file_info(root).type
         if entry_type == fs.FileType.NotFound:
             raise DataError(f"{name} does not exist. Check the data path.")
         if entry_type != fs.FileType.Directory:
             return [DataFile(name, filesystem, root, {})]
         entries = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
-    except OSError as error:
-        raise DataError(f"Cannot list the files at {name}: {error}") from error
     entries = [entry for entry in entries if entry.size or not EMPTY_MARKER.fullmatch(entry.base_name)]
     relative = sorted(
         (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidValueError, reraise_as
 
 QUANTUM = 2.0**-12  # terms are rounded to multiples of this, which float64 adds exactly
 NO_LIMIT = np.iinfo(np.int64).max
@@ -129,10 +129,8 @@ class CellSums(NamedTuple):
         """Rebuild the sums from the output of `to_json`. Raise ValueError if it is corrupt."""
         count = int(data["cells"])
         size = max(0, count * measure_cell(targets))
-        try:
+        with reraise_as(InvalidValueError, "the saved target statistics are corrupt", zlib.error):
             raw = zlib.decompressobj().decompress(base64.b64decode(data["data"]), size + 1)
-        except zlib.error as e:
-            raise InvalidValueError(f"the saved target statistics are corrupt: {e}") from e
         if len(raw) != size:
             raise InvalidValueError(f"the saved target statistics are corrupt: their data is not that of {count} cells")
         sums = np.frombuffer(raw, "<f4", offset=8 * count).reshape(count, 1 + targets)

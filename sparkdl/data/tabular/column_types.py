@@ -19,7 +19,7 @@ from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.tabular.kinds.times import TIME_PARTS, Time
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, reraise_as
 
 __all__ = [
     "KINDS",
@@ -90,10 +90,8 @@ def parse_column_kind(name: str, given: Any) -> Kind:
     arguments = {"kind": given} if isinstance(given, str) else given
     if not isinstance(arguments, Mapping) or arguments.get("kind") not in KINDS:
         raise ConfigError(f"data.columns: the kind of {name!r} must be one of {', '.join(KINDS)}; got {given!r}.")
-    try:
+    with reraise_as(ConfigError, f"data.columns has invalid settings for column {name!r}", TypeError, ValueError):
         return kind_from_json(arguments)
-    except (TypeError, ValueError) as e:
-        raise ConfigError(f"data.columns has invalid settings for column {name!r}: {e}") from e
 
 
 def has_same_encoding(a: Kind, b: Kind) -> bool:

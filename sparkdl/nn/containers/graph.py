@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, get_args
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidValueError, reraise_as
 from sparkdl.fields import check_choice
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
@@ -360,7 +360,7 @@ class Graph(Container):
         shapes: dict[str, Shape] = {i.name: i.shape for i in self.inputs} or {DEFAULT_INPUT: in_shape}
         layers, specs = self._map_node_names_to_layers(), dict[str, Any]()
         for node in self.nodes:
-            try:
+            with reraise_as(InvalidValueError, f"Graph node {node.name!r}", ValueError):
                 shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
                 if owner := _find_node_owning_parameters(node):
                     needed_shapes = {
@@ -373,8 +373,6 @@ class Graph(Container):
                             "All uses of a shared layer must have the same parameter shapes."
                         )
                     shape = layers[owner].out_shape(shape)
-            except ValueError as e:
-                raise InvalidValueError(f"Graph node {node.name!r}: {e}") from e
             shapes[node.name] = shape
         return shapes
 

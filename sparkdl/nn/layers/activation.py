@@ -8,6 +8,7 @@ from typing import Any
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_not_negative
 from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params, add_memory_cost
@@ -144,8 +145,7 @@ class LeakyReLU(SameShapeLayer):
     slope: float = 0.01
 
     def __post_init__(self) -> None:
-        if not 0 <= self.slope < math.inf:
-            raise InvalidValueError(f"LeakyReLU(slope={self.slope}): the slope must be finite and at least 0.")
+        check_not_negative("LeakyReLU", "slope", self.slope, "the slope")
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = act.leaky_relu(x, self.slope)
@@ -166,8 +166,7 @@ class ELU(SameShapeLayer):
     alpha: float = 1.0
 
     def __post_init__(self) -> None:
-        if not 0 <= self.alpha < math.inf:
-            raise InvalidValueError(f"ELU(alpha={self.alpha}): alpha must be finite and at least 0.")
+        check_not_negative("ELU", "alpha", self.alpha)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = act.elu(x, self.alpha)

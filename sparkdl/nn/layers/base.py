@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from typing import Any
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import Grads
-from sparkdl.nn.layer import Ctx, Layer, Params, add_memory_cost
+from sparkdl.nn.initializers import Zeros
+from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.window import sequence_to_image_shape
 
 
@@ -72,3 +74,14 @@ def require_channel_axis(layer: Layer, in_shape: Shape) -> Shape:
             f"{type(layer).__name__} expects samples of shape (..., C); got (). Add a channel axis with Reshape((1,))."
         )
     return in_shape
+
+
+def declare_linear_params(weights: ParamSpec, bias_shape: Shape, has_bias: bool) -> dict[str, ParamSpec]:
+    """Return the parameters of a dense or convolutional layer: `W`, and optionally `b`, which starts at zero."""
+    return {"W": weights, "b": ParamSpec(bias_shape, Zeros())} if has_bias else {"W": weights}
+
+
+def estimate_linear_cost(layer: Layer, in_shape: Shape, terms: int, has_bias: bool) -> Cost:
+    """Return the cost per sample of a layer whose every output is a dot product of `terms` inputs and weights."""
+    outputs = math.prod(layer.out_shape(in_shape))
+    return add_memory_cost(layer, in_shape, estimate_dot_product_cost(outputs, terms, has_bias))

@@ -5,7 +5,6 @@ See BatchEnsemble (Wen et al. 2020, arXiv:2002.06715) and TabM (Gorishniy et al.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -14,10 +13,11 @@ import numpy as np
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator
 from sparkdl.nn.initializers import MemberUniform, Signs, Zeros
-from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
+from sparkdl.nn.layers.base import estimate_linear_cost
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 from sparkdl.ops.members import scale_copies, scale_copies_grad
 from sparkdl.ops.scratch import allocate_aligned
@@ -104,9 +104,8 @@ class MemberDense(Layer):
         return dx
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        return add_memory_cost(
-            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), in_shape[1], True)
-        )
+        self.out_shape(in_shape)
+        return estimate_linear_cost(self, in_shape, in_shape[1], has_bias=True)
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled.blas import is_batch_invariant
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
-from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
+from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.gradients import (
     Grads,
     add_gradient,
@@ -20,9 +20,10 @@ from sparkdl.nn.gradients import (
     get_unwritten_array,
     needs_gradient,
 )
-from sparkdl.nn.initializers import HeNormal, Zeros
+from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers import window
+from sparkdl.nn.layers.base import declare_linear_params, estimate_linear_cost
 from sparkdl.ops import algorithms
 from sparkdl.ops.conv_pool import direct_conv2d_and_max_pool
 from sparkdl.ops.conv_transpose import conv2d_transpose, conv2d_transpose_grad_data, conv2d_transpose_grad_weights
@@ -33,6 +34,7 @@ from sparkdl.ops.pad import MODES, PaddingMode, pad2d, pad2d_grad
 from sparkdl.ops.window import Padding, Pair, Window, to_height_width
 
 TYPICAL_BATCH = 32  # selects the algorithm where a row must not depend on the size of its batch
+POINTWISE = Window((1, 1))  # without stride or padding, so that the convolution is one matrix product
 
 
 @dataclass(frozen=True)
@@ -91,10 +93,8 @@ class Conv2D(Layer):
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         kernel, c = self._build_sliding_window(in_shape).kernel, in_shape[2]
-        specs = {"W": ParamSpec((*kernel, c // self.groups, self.filters), self.init)}
-        if self.bias:
-            specs["b"] = ParamSpec((self.filters,), Zeros())
-        return specs
+        weights = ParamSpec((*kernel, c // self.groups, self.filters), self.init)
+        return declare_linear_params(weights, (self.filters,), self.bias)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         padded, win = self._check_and_pad_input(p["W"], x)
@@ -143,7 +143,7 @@ class Conv2D(Layer):
         if self.padding_mode != "zeros":
             win = win._replace(pads=window.NO_PADDING)
         algorithm = self._choose_algorithm(x, win)
-        if _is_pointwise_convolution(win) and self.groups == 1:
+        if win == POINTWISE and self.groups == 1:
             add_product_to_gradient(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
         elif needs_gradient(g, "W"):
             total = get_accumulator(g, "W")
@@ -157,9 +157,7 @@ class Conv2D(Layer):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self._build_sliding_window(in_shape).kernel) * in_shape[2] // self.groups
-        return add_memory_cost(
-            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
-        )
+        return estimate_linear_cost(self, in_shape, taps, self.bias)
 
     def with_fixed_algorithm(self, shape: Shape, dtype: str) -> Conv2D:
         """Choose the convolution algorithm once, so that it no longer depends on the batch size.
@@ -186,11 +184,6 @@ class Conv2D(Layer):
         win = window.build_sliding_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
         window.check_channel_groups("Conv2D", in_shape, self.groups)
         return win
-
-
-def _is_pointwise_convolution(win: Window) -> bool:
-    """Return whether the convolution is 1x1 with no stride or padding, and so a plain matrix product."""
-    return win == Window((1, 1))
 
 
 @dataclass(frozen=True)
@@ -253,10 +246,8 @@ class Conv2DTranspose(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self._check_input(in_shape)
         kernel = self._build_forward_conv_window((1, 1)).kernel
-        specs = {"W": ParamSpec((*kernel, in_shape[2] // self.groups, self.filters), self.init)}
-        if self.bias:
-            specs["b"] = ParamSpec((self.filters,), Zeros())
-        return specs
+        weights = ParamSpec((*kernel, in_shape[2] // self.groups, self.filters), self.init)
+        return declare_linear_params(weights, (self.filters,), self.bias)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W, (oh, ow, _) = p["W"], self.out_shape(x.shape[1:])

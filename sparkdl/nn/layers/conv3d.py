@@ -11,11 +11,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator, needs_gradient
-from sparkdl.nn.initializers import HeNormal, Zeros
+from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers import window
+from sparkdl.nn.layers.base import declare_linear_params, estimate_linear_cost
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.volume import conv3d, conv3d_grad_data, conv3d_grad_weights
@@ -89,7 +90,7 @@ class Conv3D(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         depth, image = self._build_sliding_window(in_shape)
         kernel = (depth.kernel[0], *image.kernel, in_shape[3] // self.groups, self.filters)
-        return {"W": ParamSpec(kernel, self.init)} | ({"b": ParamSpec((self.filters,), Zeros())} if self.bias else {})
+        return declare_linear_params(ParamSpec(kernel, self.init), (self.filters,), self.bias)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W = p["W"]
@@ -108,9 +109,7 @@ class Conv3D(Layer):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self.declare_params(in_shape)["W"].shape[:-1])
-        return add_memory_cost(
-            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
-        )
+        return estimate_linear_cost(self, in_shape, taps, self.bias)
 
     def _build_sliding_window(self, in_shape: Shape) -> _Window3D:
         window.check_axes("Conv3D", in_shape, "DHWC")

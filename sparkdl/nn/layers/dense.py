@@ -10,10 +10,11 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, add_product_to_gradient, get_accumulator, needs_gradient
-from sparkdl.nn.initializers import GlorotUniform, Zeros
-from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.initializers import GlorotUniform
+from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
+from sparkdl.nn.layers.base import declare_linear_params, estimate_linear_cost
 from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.norm import channel_sum
 
@@ -55,10 +56,8 @@ class Dense(Layer):
         return (*in_shape[:-1], self.units)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = {"W": ParamSpec((in_shape[-1], self.out_shape(in_shape)[-1]), self.init)}
-        if self.bias:
-            specs["b"] = ParamSpec((self.units,), Zeros())
-        return specs
+        weights = ParamSpec((in_shape[-1], self.out_shape(in_shape)[-1]), self.init)
+        return declare_linear_params(weights, (self.units,), self.bias)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W = p["W"]
@@ -84,8 +83,8 @@ class Dense(Layer):
         return apply_linear(dy, p["W"].T).reshape(cache.shape)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        outputs = math.prod(self.out_shape(in_shape))
-        return add_memory_cost(self, in_shape, estimate_dot_product_cost(outputs, in_shape[-1], self.bias))
+        self.out_shape(in_shape)
+        return estimate_linear_cost(self, in_shape, in_shape[-1], self.bias)
 
 
 def flatten_leading_axes(x: Array) -> Array:

@@ -52,6 +52,7 @@ class TextEncoder(PackedTransformer):
         embedding_width: If positive, the size of the embeddings, which a dense layer projects to `width` as in ELECTRA.
     """
 
+    sparse_tables = (TOKEN_TABLE,)
     skips_padding = True
 
     vocabulary: int
@@ -61,10 +62,6 @@ class TextEncoder(PackedTransformer):
     segments: bool = False
     learned_positions: bool = True
     embedding_width: int = 0
-
-    @property
-    def sparse_tables(self) -> tuple[str, ...]:
-        return (TOKEN_TABLE,)
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {TOKEN_TABLE: range(in_shape[0])}

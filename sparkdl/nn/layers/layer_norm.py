@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
+from sparkdl.fields import check_above_zero, check_positive
 from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.initializers import Ones, Zeros
@@ -46,7 +46,7 @@ class LayerNorm(Layer):
     bias: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
-        _check_eps(self)
+        check_above_zero(type(self).__name__, "eps", self.eps)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return require_channel_axis(self, in_shape)
@@ -93,7 +93,7 @@ class GroupNorm(Layer):
 
     def __post_init__(self) -> None:
         check_positive("GroupNorm", "groups", self.groups)
-        _check_eps(self)
+        check_above_zero(type(self).__name__, "eps", self.eps)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         require_channel_axis(self, in_shape)
@@ -140,7 +140,7 @@ class RMSNorm(Layer):
     affine: bool = True
 
     def __post_init__(self) -> None:
-        _check_eps(self)
+        check_above_zero(type(self).__name__, "eps", self.eps)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return require_channel_axis(self, in_shape)
@@ -182,11 +182,6 @@ def _estimate_normalization_cost(layer: LayerNorm | GroupNorm, in_shape: Shape, 
     return add_memory_cost(
         layer, in_shape, Cost(work=work + 2 * groups * group_size * layer.affine, depth=depth + 2 * layer.affine)
     )
-
-
-def _check_eps(layer: LayerNorm | GroupNorm | RMSNorm) -> None:
-    if not 0 < layer.eps < math.inf:
-        raise InvalidValueError(f"{type(layer).__name__}(eps={layer.eps}): eps must be finite and above 0.")
 
 
 def _declare_affine_params(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:

@@ -10,10 +10,11 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
-from sparkdl.nn.initializers import HeNormal, PerPositionInitializer, Zeros
-from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.initializers import HeNormal, PerPositionInitializer
+from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
+from sparkdl.nn.layers.base import declare_linear_params, estimate_linear_cost
 from sparkdl.nn.layers.window import PairLike, build_sliding_window, compute_output_size
 from sparkdl.ops.local import locally_connected2d, locally_connected2d_grad_data, locally_connected2d_grad_weights
 from sparkdl.ops.window import Padding, Window
@@ -60,10 +61,8 @@ class LocallyConnected2D(Layer):
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         y, window = self.out_shape(in_shape), (*self._build_sliding_window(in_shape).kernel, in_shape[2])
-        specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPositionInitializer(self.init))}
-        if self.bias:
-            specs["b"] = ParamSpec(y, Zeros())
-        return specs
+        weights = ParamSpec((*y[:2], *window, self.filters), PerPositionInitializer(self.init))
+        return declare_linear_params(weights, y, self.bias)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         W, win = p["W"], self._build_sliding_window(x.shape[1:])
@@ -86,9 +85,7 @@ class LocallyConnected2D(Layer):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self._build_sliding_window(in_shape).kernel) * in_shape[2]
-        return add_memory_cost(
-            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
-        )
+        return estimate_linear_cost(self, in_shape, taps, self.bias)
 
     def _build_sliding_window(self, in_shape: Shape) -> Window:
         return build_sliding_window(

@@ -62,6 +62,8 @@ class NextItem(Layer):
         typical_length: Mean number of items in a row, for cost estimates. 0 assumes full rows.
     """
 
+    sampled_table = ITEM_TABLE
+
     items: int
     width: int = 64
     ordered: bool = True
@@ -108,10 +110,6 @@ class NextItem(Layer):
         candidates = min(self.negatives, self.items)
         madds = length * self.width * (candidates + 4 * self.width + self.ordered * (4 * self.width + 2 * length))
         return add_memory_cost(self, in_shape, Cost(madds, 2 * madds, self.width))
-
-    @property
-    def sampled_table(self) -> str:
-        return ITEM_TABLE
 
     def sample_rows(self, rng: np.random.Generator, groups: int = 1) -> RowSample:
         """Draw half of each group's negatives uniformly and half log-uniformly, and keep each one once.

@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_above_zero
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator
 from sparkdl.nn.initializers import Ones, Zeros
@@ -56,8 +57,7 @@ class BatchNorm(Layer):
     def __post_init__(self) -> None:
         if not 0 <= self.momentum <= 1:
             raise InvalidValueError(f"BatchNorm(momentum={self.momentum}): momentum must be in [0, 1].")
-        if not 0 < self.eps < np.inf:
-            raise InvalidValueError(f"BatchNorm(eps={self.eps}): eps must be finite and above 0.")
+        check_above_zero("BatchNorm", "eps", self.eps)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return require_channel_axis(self, in_shape)

@@ -10,7 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -266,6 +266,8 @@ class _PackedCache(NamedTuple):
 class _Recurrent(Layer):
     """Base class for recurrent layers. Subclasses supply the cell; `LSTM` documents the options."""
 
+    _cell_type: ClassVar[type[Cell]]
+
     units: int
     layers: int = 1
     bidirectional: bool = False
@@ -296,9 +298,9 @@ class _Recurrent(Layer):
             )
 
     @property
-    @abstractmethod
     def _cell(self) -> Cell:
         """The RNN cell (plain, LSTM or GRU) that computes one layer in one direction."""
+        return self._cell_type(self.units, self.bias, self.init, self.recurrent_init)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence_shape(type(self).__name__, in_shape)
@@ -586,9 +588,7 @@ class SimpleRNN(_Recurrent):
             if bidirectional) and their gradients are extra.
     """
 
-    @property
-    def _cell(self) -> Cell:
-        return ElmanCell(self.units, self.bias, self.init, self.recurrent_init)
+    _cell_type = ElmanCell
 
 
 @dataclass(frozen=True)
@@ -623,9 +623,7 @@ class GRU(_Recurrent):
             if bidirectional) and their gradients are extra.
     """
 
-    @property
-    def _cell(self) -> Cell:
-        return GRUCell(self.units, self.bias, self.init, self.recurrent_init)
+    _cell_type = GRUCell
 
 
 @dataclass(frozen=True)
@@ -666,6 +664,4 @@ class LSTM(_Recurrent):
         (20, 64)
     """
 
-    @property
-    def _cell(self) -> Cell:
-        return LSTMCell(self.units, self.bias, self.init, self.recurrent_init)
+    _cell_type = LSTMCell

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -12,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
+from sparkdl.fields import check_not_negative, check_positive
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn._memo import memoize
 from sparkdl.nn.cost import Cost
@@ -88,10 +87,7 @@ class TableEmbedding(Layer):
     def __post_init__(self) -> None:
         object.__setattr__(self, "inputs", tuple(self.inputs))
         check_positive("TableEmbedding", "dim", self.dim)
-        if not 0 <= self.frequency_scale < math.inf:
-            raise InvalidValueError(
-                f"TableEmbedding(frequency_scale={self.frequency_scale}): the scale must be finite and at least 0."
-            )
+        check_not_negative("TableEmbedding", "frequency_scale", self.frequency_scale, "the scale")
         if not self.inputs:
             raise InvalidValueError("TableEmbedding needs at least one input column; got an empty list of inputs.")
 

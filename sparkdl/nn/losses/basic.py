@@ -13,6 +13,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
+from sparkdl.fields import check_above_zero
 from sparkdl.nn._autodiff.losses import differentiate_loss
 from sparkdl.nn.layer import check_interface_implemented
 from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_class_weights, validate_class_weights
@@ -368,8 +369,7 @@ class Huber(ElementwiseLoss):
     delta: float = 1.0
 
     def __post_init__(self) -> None:
-        if not 0 < self.delta < math.inf:
-            raise InvalidValueError(f"Huber(delta={self.delta}): delta must be finite and above 0.")
+        check_above_zero("Huber", "delta", self.delta)
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         r = z - y

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_not_negative
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.losses.basic import Loss, SoftmaxCrossEntropy, resolve_sample_weights, valid_label_mask
 from sparkdl.nn.losses.class_weights import ClassWeights, resolve_class_weights, validate_class_weights
@@ -36,8 +35,7 @@ class Focal(Loss):
     class_weights: ClassWeights | None = None
 
     def __post_init__(self) -> None:
-        if not 0 <= self.gamma < math.inf:
-            raise InvalidValueError(f"Focal(gamma={self.gamma}): gamma must be finite and at least 0.")
+        check_not_negative("Focal", "gamma", self.gamma)
         object.__setattr__(self, "class_weights", validate_class_weights("Focal", self.class_weights))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:

@@ -10,6 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_not_negative
 from sparkdl.nn.losses import basic
 
 
@@ -51,7 +52,7 @@ class Hinge(PerSampleLoss):
     squared: bool = False
 
     def __post_init__(self) -> None:
-        _check_margin(self)
+        check_not_negative(type(self).__name__, "margin", self.margin, "the margin")
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         n, classes = z.shape
@@ -86,7 +87,7 @@ class BinaryHinge(basic.ElementwiseLoss):
     squared: bool = False
 
     def __post_init__(self) -> None:
-        _check_margin(self)
+        check_not_negative(type(self).__name__, "margin", self.margin, "the margin")
 
     def _find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(((y != 0) & (y != 1)).any(axis=1))
@@ -125,7 +126,7 @@ class Triplet(PerSampleLoss):
     squared: bool = False
 
     def __post_init__(self) -> None:
-        _check_margin(self)
+        check_not_negative(type(self).__name__, "margin", self.margin, "the margin")
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         a, p, n = z.reshape(len(z), 3, math.prod(z.shape[1:]) // 3).transpose(1, 0, 2)
@@ -158,11 +159,4 @@ def check_placeholder_target(loss: str, target_shape: Shape | None) -> None:
         raise InvalidValueError(
             f"{loss} ignores its targets, but needs a scalar placeholder label; got shape {tuple(target_shape)}. Use "
             "one label column with any number, such as 0, in each row."
-        )
-
-
-def _check_margin(loss: Hinge | BinaryHinge | Triplet) -> None:
-    if not 0 <= loss.margin < math.inf:
-        raise InvalidValueError(
-            f"{type(loss).__name__}(margin={loss.margin}): the margin must be finite and at least 0."
         )

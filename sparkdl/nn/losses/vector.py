@@ -9,6 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_above_zero
 from sparkdl.nn.losses.margin import PerSampleLoss
 from sparkdl.ops.softmax import log_softmax, softmax
 
@@ -29,8 +30,7 @@ class CosineDistance(PerSampleLoss):
     eps: float = 1e-3
 
     def __post_init__(self) -> None:
-        if not 0 < self.eps < math.inf:
-            raise InvalidValueError(f"CosineDistance(eps={self.eps}): eps must be finite and above 0.")
+        check_above_zero("CosineDistance", "eps", self.eps)
 
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         d = math.prod(z.shape[1:])

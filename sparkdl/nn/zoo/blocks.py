@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl._typing import Shape
-from sparkdl.nn.containers.sequential import Sequential
+from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.initializers import HeNormal, Ones, Zeros
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import ReLU
@@ -29,6 +29,11 @@ def build_sequential(layers: Sequence[Layer], in_shape: Shape) -> Layer:
     net = Sequential(layers)
     net.out_shape(in_shape)
     return net
+
+
+def concat_branches(*branches: Sequence[Layer]) -> Layer:
+    """Return a block that applies each list of layers to its input, and concatenates the outputs."""
+    return Concat([Sequential(layers) for layers in branches])
 
 
 def conv_bn(

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from sparkdl._typing import Shape
-from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.blocks import build_sequential, inception_conv, is_small_image, optional_dropout
+from sparkdl.nn.zoo.blocks import build_sequential, concat_branches, inception_conv, is_small_image, optional_dropout
 
 # Filters of the inception modules: 1x1; 1x1 and 3x3; 1x1 and 3x3; 1x1 after pooling. Grouped by resolution.
 MODULES = (
@@ -49,11 +48,9 @@ def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
 
 def _build_inception_block(filters: tuple[int, int, int, int, int, int]) -> Layer:
     one, three_in, three, five_in, five, pool_filters = filters
-    return Concat(
-        [
-            Sequential(inception_conv(one, 1)),
-            Sequential([*inception_conv(three_in, 1), *inception_conv(three, 3, 1, 1)]),
-            Sequential([*inception_conv(five_in, 1), *inception_conv(five, 3, 1, 1)]),
-            Sequential([MaxPool2D(3, 1, 1), *inception_conv(pool_filters, 1)]),
-        ]
+    return concat_branches(
+        inception_conv(one, 1),
+        [*inception_conv(three_in, 1), *inception_conv(three, 3, 1, 1)],
+        [*inception_conv(five_in, 1), *inception_conv(five, 3, 1, 1)],
+        [MaxPool2D(3, 1, 1), *inception_conv(pool_filters, 1)],
     )

@@ -7,7 +7,7 @@ from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
-from sparkdl.nn.zoo.blocks import build_sequential, inception_conv, is_small_image, optional_dropout
+from sparkdl.nn.zoo.blocks import build_sequential, concat_branches, inception_conv, is_small_image, optional_dropout
 
 
 def inception_v3(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
@@ -42,13 +42,11 @@ def _build_small_image_stem() -> list[Layer]:
 
 
 def _build_inception_a(pool_filters: int) -> Layer:
-    return Concat(
-        [
-            Sequential(inception_conv(64, 1)),
-            Sequential([*inception_conv(48, 1), *inception_conv(64, 5, 1, 2)]),
-            Sequential([*inception_conv(64, 1), *inception_conv(96, 3, 1, 1), *inception_conv(96, 3, 1, 1)]),
-            _build_pool_branch(pool_filters),
-        ]
+    return concat_branches(
+        inception_conv(64, 1),
+        [*inception_conv(48, 1), *inception_conv(64, 5, 1, 2)],
+        [*inception_conv(64, 1), *inception_conv(96, 3, 1, 1), *inception_conv(96, 3, 1, 1)],
+        _build_pool_branch(pool_filters),
     )
 
 
@@ -65,13 +63,11 @@ def _build_inception_c(width: int) -> Layer:
         *_build_nx1_conv(width),
         *_build_1xn_conv(192),
     ]
-    return Concat(
-        [
-            Sequential(inception_conv(192, 1)),
-            Sequential([*inception_conv(width, 1), *_build_1xn_conv(width), *_build_nx1_conv(192)]),
-            Sequential(double),
-            _build_pool_branch(192),
-        ]
+    return concat_branches(
+        inception_conv(192, 1),
+        [*inception_conv(width, 1), *_build_1xn_conv(width), *_build_nx1_conv(192)],
+        double,
+        _build_pool_branch(192),
     )
 
 
@@ -82,19 +78,17 @@ def _build_reduction_d() -> Layer:
 
 
 def _build_inception_e() -> Layer:
-    both = Concat([Sequential(_build_1xn_conv(384, 3)), Sequential(_build_nx1_conv(384, 3))])
-    return Concat(
-        [
-            Sequential(inception_conv(320, 1)),
-            Sequential([*inception_conv(384, 1), both]),
-            Sequential([*inception_conv(448, 1), *inception_conv(384, 3, 1, 1), both]),
-            _build_pool_branch(192),
-        ]
+    both = concat_branches(_build_1xn_conv(384, 3), _build_nx1_conv(384, 3))
+    return concat_branches(
+        inception_conv(320, 1),
+        [*inception_conv(384, 1), both],
+        [*inception_conv(448, 1), *inception_conv(384, 3, 1, 1), both],
+        _build_pool_branch(192),
     )
 
 
-def _build_pool_branch(filters: int) -> Layer:
-    return Sequential([AvgPool2D(3, 1, 1, count_include_pad=True), *inception_conv(filters, 1)])
+def _build_pool_branch(filters: int) -> list[Layer]:
+    return [AvgPool2D(3, 1, 1, count_include_pad=True), *inception_conv(filters, 1)]
 
 
 def _build_1xn_conv(filters: int, kernel: int = 7) -> list[Layer]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sparkdl._typing import Shape
-from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_above_zero
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool
@@ -27,8 +27,7 @@ def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: flo
     Returns:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    if not 0 < width < float("inf"):
-        raise InvalidValueError(f"mobilenet_v1(width={width}): width must be finite and above 0.")
+    check_above_zero("mobilenet_v1", "width", width)
     channels = max(1, round(32 * width))
     layers = conv_bn_relu(channels, 3, 1 if is_small_image(in_shape) else 2, 1)
     for base, stride in BLOCKS:

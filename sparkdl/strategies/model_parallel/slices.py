@@ -17,6 +17,7 @@ from sparkdl import nn
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.containers.sequential import NamedSublayer
 from sparkdl.nn.initializers import Zeros
+from sparkdl.nn.layer import TensorParallelOps
 from sparkdl.nn.layers.window import fill_masked_steps, find_unmasked_steps
 
 
@@ -37,13 +38,11 @@ class ColumnParallel(nn.Layer):
         return self.layer.declare_params(in_shape)
 
     def forward(self, p: nn.Params, x: Array, ctx: nn.Ctx) -> tuple[Array, Any]:
-        assert ctx.exchange.rows is not None
-        return self.layer.forward(p, ctx.exchange.rows.gather(x), ctx)
+        return self.layer.forward(p, _get_exchange(ctx).gather(x), ctx)
 
     def backward(self, p: nn.Params, cache: Any, dy: Array, g: nn.Grads, ctx: nn.Ctx) -> Array:
-        assert ctx.exchange.rows is not None
         dx = self.layer.backward(p, cache, dy, g, ctx)
-        return ctx.exchange.rows.reduce_scatter_samples(dx) if ctx.dx else dy
+        return _get_exchange(ctx).reduce_scatter_samples(dx) if ctx.dx else dy
 
 
 @dataclass(frozen=True)
@@ -65,18 +64,16 @@ class RowParallel(nn.Layer):
         return self.layer.declare_params(in_shape) | bias
 
     def forward(self, p: nn.Params, x: Array, ctx: nn.Ctx) -> tuple[Array, Any]:
-        assert ctx.exchange.rows is not None
         terms, cache = self.layer.forward(p, x, ctx)
-        y = ctx.exchange.rows.reduce_scatter_samples(terms)
+        y = _get_exchange(ctx).reduce_scatter_samples(terms)
         if self.bias:
             y += p["b"]
         return y, cache
 
     def backward(self, p: nn.Params, cache: Any, dy: Array, g: nn.Grads, ctx: nn.Ctx) -> Array:
-        assert ctx.exchange.rows is not None
         if self.bias:
             g["b"] += dy.reshape(-1, dy.shape[-1]).sum(axis=0)
-        return self.layer.backward(p, cache, ctx.exchange.rows.gather(dy), g, ctx)
+        return self.layer.backward(p, cache, _get_exchange(ctx).gather(dy), g, ctx)
 
 
 @dataclass(frozen=True)
@@ -93,12 +90,10 @@ class GatherFeatures(nn.Layer):
         return (*in_shape[:-1], self.width)
 
     def forward(self, p: nn.Params, x: Array, ctx: nn.Ctx) -> tuple[Array, Any]:
-        assert ctx.exchange.rows is not None
-        return ctx.exchange.rows.reshard_by_sample(x, self.width), None
+        return _get_exchange(ctx).reshard_by_sample(x, self.width), None
 
     def backward(self, p: nn.Params, cache: Any, dy: Array, g: nn.Grads, ctx: nn.Ctx) -> Array:
-        assert ctx.exchange.rows is not None
-        return ctx.exchange.rows.reshard_by_feature(dy)
+        return _get_exchange(ctx).reshard_by_feature(dy)
 
 
 class _AttentionBackwardCache(NamedTuple):
@@ -134,22 +129,20 @@ class HeadParallelAttention(nn.Layer):
 
     def forward_with_mask(self, p: nn.Params, x: Array, keep: Array | None, ctx: nn.Ctx) -> tuple[Array, Any]:
         """Compute this worker's attention heads and sum the outputs over the workers. `keep` is the padding mask."""
-        assert ctx.exchange.rows is not None
-        steps = None if keep is None else ctx.exchange.rows.gather(keep.astype(np.uint8)).astype(bool)
+        steps = None if keep is None else _get_exchange(ctx).gather(keep.astype(np.uint8)).astype(bool)
         terms, cache = self._local_attention.forward_with_mask(
-            _drop_output_bias(p), ctx.exchange.rows.gather(x), steps, ctx
+            _drop_output_bias(p), _get_exchange(ctx).gather(x), steps, ctx
         )
-        y = ctx.exchange.rows.reduce_scatter_samples(terms)
+        y = _get_exchange(ctx).reduce_scatter_samples(terms)
         if self.whole.bias:
             y += p["bo"]
         return y, _AttentionBackwardCache(cache, keep)
 
     def backward(self, p: nn.Params, cache: Any, dy: Array, g: nn.Grads, ctx: nn.Ctx) -> Array:
-        assert ctx.exchange.rows is not None
         if self.whole.bias:
             g["bo"] += fill_masked_steps(dy, cache.keep, 0).sum(axis=(0, 1))
-        dx = self._local_attention.backward(_drop_output_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
-        return ctx.exchange.rows.reduce_scatter_samples(dx) if ctx.dx else dy
+        dx = self._local_attention.backward(_drop_output_bias(p), cache.inner, _get_exchange(ctx).gather(dy), g, ctx)
+        return _get_exchange(ctx).reduce_scatter_samples(dx) if ctx.dx else dy
 
     @property
     def _local_attention(self) -> nn.MultiHeadAttention:
@@ -180,3 +173,9 @@ class TensorParallelBlock(nn.Container):
 def _drop_output_bias(p: nn.Params) -> nn.Params:
     """Return the attention parameters without the output bias, which is added once after summing over workers."""
     return {name: value for name, value in p.items() if name != "bo"}
+
+
+def _get_exchange(ctx: nn.Ctx) -> TensorParallelOps:
+    """Return the collectives of the tensor-parallel group, which every pass through these layers must supply."""
+    assert ctx.exchange.rows is not None
+    return ctx.exchange.rows

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidValueError, reraise_as
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
@@ -106,10 +106,8 @@ def _merge_with_full_checkpoint(
 ) -> dict[str, Array]:
     """Read the full checkpoint that an incremental one depends on, apply the changes and return the tensors."""
     base = posixpath.join(posixpath.dirname(path), state["builds_on"]["name"])
-    try:
+    with reraise_as(InvalidValueError, f"the incremental checkpoint builds on {base}, which cannot be used", *DAMAGED):
         base_tensors = _read_tensors(files, find_complete_folder(files, base, (STATE, TENSORS)), state["builds_on"])
-    except DAMAGED as e:
-        raise InvalidValueError(f"the incremental checkpoint builds on {base}, which cannot be used: {e}") from e
     return apply_checkpoint_delta(state, increment, base_tensors)
 
 
