@@ -95,14 +95,11 @@ def _unwrap_quantile_loss(loss: Loss) -> Quantile:
 class _ResidualQuantiles(Metric):
     """Estimates quantiles of the residual `y - prediction` from histograms that are summed over the workers."""
 
+    name = "shifts"
     target = "values"
 
     loss: Quantile
     transform: AsinhScaled | None  # in whose units the shifts apply
-
-    @property
-    def name(self) -> str:
-        return "shifts"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return len(self.loss.levels) * len(EDGES)

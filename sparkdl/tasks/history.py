@@ -38,12 +38,9 @@ LOCAL_COPIES = 4
 class GainSpread(Metric):
     """The standard deviation of an example's gain in the primary metric over the best of several `baselines`."""
 
+    name = "gain_spread"
     target = "values"
     baselines: ClassVar[int] = 1
-
-    @property
-    def name(self) -> str:
-        return "gain_spread"
 
     @abstractmethod
     def compute_gains(self, z: Array, y: Array) -> Array:
@@ -83,6 +80,8 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         flags: The field of `spec_type` that each option of `sparkdl train` sets.
         method: The method that applies the model, of both the task and `TrainedModel`.
     """
+
+    needs_label_column = False
 
     section: ClassVar[str]
     spec_type: ClassVar[type[Any]]
@@ -212,10 +211,6 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
             f"The network {self.network!r} needs a description of the table. Pass "
             f"sparkdl.{self.spec_type.__name__}(...) as the spec, or add the section [{self.section}]."
         )
-
-    @property
-    def needs_label_column(self) -> bool:
-        return False
 
     def check_fit(
         self, options: Mapping[str, Any], loss: object, metrics: Sequence[Metric], has_validation_set: bool

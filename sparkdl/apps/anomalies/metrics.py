@@ -26,9 +26,7 @@ def _find_bins(errors: Array, count: int) -> Array:
 class ReconstructionError(RowAveragedMetric):
     """The mean error of the rows that are not known to be anomalies."""
 
-    @property
-    def name(self) -> str:
-        return "reconstruction_error"
+    name = "reconstruction_error"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         w = w * (y[:, 0] != 1)
@@ -75,13 +73,10 @@ class Ranking(Metric):
 class Threshold(Metric):
     """The smallest error that at most a given share of the rows exceed, rounded up by less than 0.03 %."""
 
+    name = "threshold"
     target = "values"
 
     share: float
-
-    @property
-    def name(self) -> str:
-        return "threshold"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return QUANTILE_BINS

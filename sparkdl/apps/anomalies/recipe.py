@@ -14,13 +14,8 @@ from sparkdl.data import DataSpec
 class DenoisingRecipe(TaskRecipe):
     """The recipe for a denoising autoencoder, which reconstructs the columns of a table."""
 
-    @property
-    def infers_kinds(self) -> bool:
-        return True
-
-    @property
-    def allows_ambiguous_columns(self) -> bool:
-        return False
+    allows_ambiguous_columns = False
+    infers_kinds = True
 
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         """Also split the only feature if it is a column of numeric arrays."""

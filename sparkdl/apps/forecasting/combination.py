@@ -30,12 +30,10 @@ class CombinationWeights(Metric):
         horizons: Number of held-out horizons that do not overlap, in all series.
     """
 
+    name = "weights"
+
     horizons: float
     target = "values"
-
-    @property
-    def name(self) -> str:
-        return "weights"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return 2 * len(GRID)

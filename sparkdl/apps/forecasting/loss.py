@@ -167,11 +167,9 @@ class MASE(Metric):
 class IntervalCoverage(RowAveragedMetric):
     """The share of values between the 10 % and 90 % quantiles, over windows that are not constant."""
 
-    weights: tuple[float, ...] = field(default=NETWORK_ONLY, kw_only=True)
+    name = "coverage_80"
 
-    @property
-    def name(self) -> str:
-        return "coverage_80"
+    weights: tuple[float, ...] = field(default=NETWORK_ONLY, kw_only=True)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         low, high = (y[:, CHANGE, None] * pred[:, side] for side in (0, 1))
@@ -192,13 +190,11 @@ class CalibrationFactors(Metric):
         weights: Those of the combination.
     """
 
+    name = "factors"
+
     horizons: float
     weights: tuple[float, ...] = NETWORK_ONLY
     target = "values"
-
-    @property
-    def name(self) -> str:
-        return "factors"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return 4 * len(EDGES)

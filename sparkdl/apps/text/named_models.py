@@ -53,11 +53,9 @@ HIGH_MUON_RATES = Rates(lora=0.01, others=0.03, scales_lora=True)
 class NamedModel(Preset):
     """A pretrained model, by Hub name or folder. `config.choices.describe_pretrained` declares the keys of `args`."""
 
-    name: str = field(kw_only=True)  # type: ignore[misc]
+    sizes_network = True
 
-    @property
-    def sizes_network(self) -> bool:
-        return True
+    name: str = field(kw_only=True)  # type: ignore[misc]
 
     def choose_task(self, spec: DataSpec) -> DataSpec:
         return choose_model_task(spec, self.name, self.args)

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, OptionalFeedbackCompressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, NoErrorFeedback
+from sparkdl.comm.compress.memory import CompressorState, NoErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
 from sparkdl.compiled.precision import round_to_bfloat16
 from sparkdl.fields import COUNT
@@ -24,11 +24,9 @@ BFLOAT16_MAX = float(np.array(0x7F7F0000, np.uint32).view(np.float32))
 class Uncompressed(Compressor):
     """Send gradients at full precision, without compression."""
 
-    route: ClassVar[Route] = "dense"
+    error_feedback_policy = NoErrorFeedback()
 
-    @property
-    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return NoErrorFeedback()
+    route: ClassVar[Route] = "dense"
 
     def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return size * itemsize

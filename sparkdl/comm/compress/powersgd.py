@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Segment, SummableCompressor, SumRanks, is_finite, nonfinite_marker
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, split_leading_values
 from sparkdl.fields import COUNT
 
@@ -44,11 +44,9 @@ class PowerSGD(SummableCompressor):
         rank: Rank of the approximation. The result is exact if the summed gradient has at most this rank.
     """
 
-    rank: int = field(default=2, metadata=COUNT)
+    error_feedback_policy = ErrorFeedback()
 
-    @property
-    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback()
+    rank: int = field(default=2, metadata=COUNT)
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         # Choose the gradient matrices to compress, and initialize their low-rank factors Q randomly.

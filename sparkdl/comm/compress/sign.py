@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
 from sparkdl.fields import COUNT
 
@@ -25,13 +25,11 @@ class OneBit(Compressor):
         block: Number of consecutive elements that share a scale.
     """
 
+    error_feedback_policy = ErrorFeedback()
+
     route: ClassVar[Route] = "two_phase"
     scale: Literal["two_means", "mean_abs"] = "two_means"
     block: int = field(default=2048, metadata=COUNT)
-
-    @property
-    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback()
 
     def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return 2 * itemsize * -(-size // self.block) + -(-size // 8)

@@ -158,13 +158,11 @@ class Threshold(Compressor):
             to [0.5, 2]. 0 keeps T fixed.
     """
 
+    error_feedback_policy = ErrorFeedback()
+
     route: ClassVar[Route] = "gather"
     threshold: float = field(default=0.01, metadata=POSITIVE)
     ratio: float = field(default=0.01, metadata=UNIT)
-
-    @property
-    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {"threshold": np.full(1, self.threshold)}

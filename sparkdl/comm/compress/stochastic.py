@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress import packing
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, NoErrorFeedback
+from sparkdl.comm.compress.memory import CompressorState, NoErrorFeedback
 from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
 
 
@@ -29,14 +29,12 @@ class QSGD(Compressor):
         norm: The block's scale: its largest magnitude ("max") or Euclidean norm ("l2"), which rounds most values to 0.
     """
 
+    error_feedback_policy = NoErrorFeedback()
+
     route: ClassVar[Route] = "gather"
     levels: int = field(default=7, metadata={"within": Interval(1, 127, integer=True)})
     block: int = field(default=512, metadata=COUNT)
     norm: Literal["max", "l2"] = "max"
-
-    @property
-    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return NoErrorFeedback()
 
     @property
     def bits(self) -> int:
@@ -76,13 +74,11 @@ class TernGrad(Compressor):
         block: Number of consecutive elements that share a scale.
     """
 
+    error_feedback_policy = NoErrorFeedback()
+
     route: ClassVar[Route] = "gather"
     clip: float = field(default=2.5, metadata=NON_NEGATIVE)
     block: int = field(default=2048, metadata=COUNT)
-
-    @property
-    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return NoErrorFeedback()
 
     def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return _count_message_bytes(size, itemsize, self.block, 2)

@@ -29,9 +29,7 @@ TINY = 1e-15
 class HitRate(RowAveragedMetric):
     """The mean of targets that say whether a user chose any listed item."""
 
-    @property
-    def name(self) -> str:
-        return "hit_rate"
+    name = "hit_rate"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc += w @ y.ravel(), w.sum()

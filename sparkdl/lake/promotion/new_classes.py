@@ -62,11 +62,8 @@ class ClassRecall(NamedTuple):
 class _Hits(Metric):
     """A metric that counts the correct rows and all rows of each class, without weights."""
 
+    name = "hits"
     target = "classes"
-
-    @property
-    def name(self) -> str:
-        return "hits"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return 2 * out_shape[-1]

@@ -15,9 +15,7 @@ from sparkdl.train.metrics.regression import RowAveragedMetric
 class MatchAccuracy(RowAveragedMetric):
     """Fraction of queries that are more similar to their positive than to every negative of `nn.InBatchContrastive`."""
 
-    @property
-    def name(self) -> str:
-        return "match_accuracy"
+    name = "match_accuracy"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         for own, similarities in compare_with_candidates(z, y, w):

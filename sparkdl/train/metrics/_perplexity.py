@@ -15,9 +15,7 @@ from sparkdl.train.metrics.regression import RowAveragedMetric
 class Perplexity(RowAveragedMetric):
     """The exponential of a language model's cross-entropy per answer token. A perfect model has the perplexity 1."""
 
-    @property
-    def name(self) -> str:
-        return "perplexity"
+    name = "perplexity"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc += TokenMean()(z, y, w)[:2]

@@ -53,9 +53,7 @@ class Accuracy(_RowAveragedClassMetric, TrueClassRankMetric):
     Ties go to the lowest class index. A single output predicts class 1 if its probability exceeds 0.5.
     """
 
-    @property
-    def name(self) -> str:
-        return "accuracy"
+    name = "accuracy"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc[0] += w @ (_predict_classes(pred) == y)
@@ -73,9 +71,7 @@ class LogLoss(_RowAveragedClassMetric):
     clipped below at the float64 machine epsilon.
     """
 
-    @property
-    def name(self) -> str:
-        return "log_loss"
+    name = "log_loss"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         p = np.where(y == 1, pred[:, 0], 1 - pred[:, 0]) if pred.shape[1] == 1 else pred[np.arange(len(y)), y]
@@ -159,11 +155,8 @@ class RecallAtK(_RowAveragedClassMetric, TrueClassRankMetric):
 class ConfusionMatrix(Metric):
     """Weighted K x K confusion matrix as nested lists, indexed by true class and then by predicted class."""
 
+    name = "confusion_matrix"
     target = "classes"
-
-    @property
-    def name(self) -> str:
-        return "confusion_matrix"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return _count_classes(self, out_shape) ** 2
@@ -296,6 +289,7 @@ class AUC(Metric):
         bins: Number of histogram bins.
     """
 
+    name = "auc"
     target = "classes"
 
     bins: int = 2048
@@ -306,10 +300,6 @@ class AUC(Metric):
         if self.bins < 2:
             raise InvalidValueError(f"AUC needs an integer bins >= 2; got {self.bins}.")
         check_limit("The bins of AUC", self.bins, MAX_HISTOGRAM_BINS)
-
-    @property
-    def name(self) -> str:
-        return "auc"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         if _count_classes(self, out_shape) != 2:

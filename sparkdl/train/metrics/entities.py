@@ -45,11 +45,8 @@ class EntityF1(Metric):
     The tags follow IOB, IOBES or BILOU, as in B-PER, I-PER and O. Of other tags, each run of one tag is an entity.
     """
 
+    name = "entity_f1"
     target = "classes"
-
-    @property
-    def name(self) -> str:
-        return "entity_f1"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return 2

@@ -32,9 +32,7 @@ class RowAveragedMetric(Metric):
 class MeanSquaredError(RowAveragedMetric):
     """Mean squared error, averaged over outputs and weighted by sample weight."""
 
-    @property
-    def name(self) -> str:
-        return "mse"
+    name = "mse"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc += w @ (_compute_residuals(pred, y) ** 2).mean(axis=1), w.sum()
@@ -44,9 +42,7 @@ class MeanSquaredError(RowAveragedMetric):
 class MeanAbsoluteError(RowAveragedMetric):
     """Mean absolute error, averaged over outputs and weighted by sample weight."""
 
-    @property
-    def name(self) -> str:
-        return "mae"
+    name = "mae"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc += w @ np.abs(_compute_residuals(pred, y)).mean(axis=1), w.sum()
@@ -60,11 +56,8 @@ class R2(Metric):
     targets whose standard deviation is below 1e-6 of their mean count as constant.
     """
 
+    name = "r2"
     target = "values"
-
-    @property
-    def name(self) -> str:
-        return "r2"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return 1 + 3 * math.prod(out_shape)
@@ -89,11 +82,8 @@ class R2(Metric):
 class RootMeanSquaredError(Metric):
     """Root mean squared error. With several outputs, it is the mean of their RMSEs, as in scikit-learn."""
 
+    name = "rmse"
     target = "values"
-
-    @property
-    def name(self) -> str:
-        return "rmse"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         return 1 + math.prod(out_shape)
@@ -115,14 +105,12 @@ class Pinball(RowAveragedMetric):
             instead.
     """
 
+    name = "pinball"
+
     quantiles: float | Sequence[float] = (0.5,)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "quantiles", parse_quantiles(self.quantiles))
-
-    @property
-    def name(self) -> str:
-        return "pinball"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         errors = pred.reshape(len(y), -1).astype(np.float64) - y.reshape(len(y), -1)
@@ -136,9 +124,7 @@ class Coverage(RowAveragedMetric):
     With one prediction per target, it is the fraction of true values at or below the prediction.
     """
 
-    @property
-    def name(self) -> str:
-        return "coverage"
+    name = "coverage"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         pred, y = pred.reshape(len(y), -1), y.reshape(len(y), -1)

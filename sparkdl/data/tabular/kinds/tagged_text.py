@@ -38,16 +38,14 @@ class TaggedText(Text):
     the length of a window.
     """
 
+    token_bytes = BAG_ENTRY.itemsize
+
     head: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if not self.is_fine_tuned:
             raise InvalidValueError(f'A tagged text needs an encoder, with tune "full" or "lora"; got {self.tune!r}.')
-
-    @property
-    def token_bytes(self) -> int:
-        return BAG_ENTRY.itemsize
 
     def _get_load_options(self) -> dict[str, Any]:
         return super()._get_load_options() | {"head": "words"}
