@@ -162,6 +162,5 @@ def _compute_nadam_coefficients(beta1: float, t: int) -> tuple[float, float]:
 
     # Early factors are about beta1 / 2, so 1 - M_t rounds to 1 after 64 of them.
     product = math.prod(momentum_at_step(i) for i in range(1, min(t, 64) + 1))
-    return momentum_at_step(t + 1) / (1.0 - product * momentum_at_step(t + 1)), (1.0 - momentum_at_step(t)) / (
-        1.0 - product
-    )
+    upcoming = momentum_at_step(t + 1)
+    return upcoming / (1.0 - product * upcoming), (1.0 - momentum_at_step(t)) / (1.0 - product)

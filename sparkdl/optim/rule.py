@@ -67,9 +67,8 @@ class Rule(Optimizer):
         """The names of the optimizer's state vectors, such as ("m", "v") for Adam."""
 
     def init(self, params: Array) -> State:
-        return {name: np.zeros(params.size, params.dtype) for name in self.state_vector_names} | {
-            "t": np.zeros(1, np.int64)
-        }
+        vectors = {name: np.zeros(params.size, params.dtype) for name in self.state_vector_names}
+        return vectors | {"t": np.zeros(1, np.int64)}
 
     def is_exempt_from_decay(self, segment: Segment) -> bool:
         """Check whether a parameter is exempt from weight decay and from LARS or LAMB learning rate scaling.
@@ -165,9 +164,8 @@ def _group_params_by_decay_and_lr(optimizer: Rule, size: int, segments: tuple[Se
 
     The ranges are cached, so that parameter names are matched against the optimizer's glob patterns only once.
     """
-    spans = list(
-        merge_spans(iter_tensor_spans(size, segments, optimizer.is_exempt_from_decay, optimizer.get_lr_multiplier))
-    )
+    tensors = iter_tensor_spans(size, segments, optimizer.is_exempt_from_decay, optimizer.get_lr_multiplier)
+    spans = list(merge_spans(tensors))
     return ParameterGroups(
         np.array([0, *(min(span.stop, size) for span in spans)], np.int64),
         np.array([span.rate for span in spans], np.float64),

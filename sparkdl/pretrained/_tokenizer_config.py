@@ -85,9 +85,8 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
         keys = ("bos_token", "eos_token") if kind == "Unigram" else ("cls_token", "sep_token")
         first, last = ((token, tokenizer.token_to_id(token)) for token in (_get_text(settings[key]) for key in keys))
         processors = library.processors
-        processor = (
-            processors.BertProcessing if default_tokens["cls_token"] == "[CLS]" else processors.RobertaProcessing
-        )
+        is_bert = default_tokens["cls_token"] == "[CLS]"
+        processor = processors.BertProcessing if is_bert else processors.RobertaProcessing
         tokenizer.post_processor = processor(last, first)
     if lowercase:
         stages = [] if tokenizer.normalizer is None else [tokenizer.normalizer]

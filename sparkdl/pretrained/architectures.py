@@ -173,9 +173,8 @@ def map_transformer(
     for name in net.declare_params(in_shape):
         path = re.sub(r"/(W|E|b|gamma|beta)$", "", name)
         if path in sources:
-            tensors = tuple(
-                f"{each}.{'bias' if name.endswith(('/b', '/beta')) else 'weight'}" for each in sources[path]
-            )
+            own = (f"{each}.{'bias' if name.endswith(('/b', '/beta')) else 'weight'}" for each in sources[path])
+            tensors = tuple(own)
             shares = (net.heads, *[net.key_heads or net.heads] * 2) if len(tensors) == 3 else ()
             mappings.append(TensorMapping(name, tensors, (1, 0) if name.endswith("/W") else None, shares=shares))
     return mappings

@@ -262,9 +262,8 @@ class FitSpec:
 
     def with_shard_sizes(self, shards: DataInfo) -> FitSpec:
         """Return the fit for another division of its rows. The preprocessing stays, because a fit may have its own."""
-        return replace(
-            self, info=replace(self.info, train_counts=shards.train_counts, valid_counts=shards.valid_counts)
-        )
+        info = replace(self.info, train_counts=shards.train_counts, valid_counts=shards.valid_counts)
+        return replace(self, info=info)
 
     @property
     def is_weighted(self) -> bool:

@@ -158,9 +158,8 @@ class History:
     def _list_plotted_metrics(self) -> list[str]:
         """List the metrics to plot, without their "val_" prefix and with the loss first."""
         scalars = [n for n in self.names if all(isinstance(r.get(n, 0.0), int | float) for r in self.records)]
-        bases = dict.fromkeys(
-            n.removeprefix("val_") for n in scalars if n not in NOT_PLOTTED and not _is_timing_metric(n)
-        )
+        plotted = (n.removeprefix("val_") for n in scalars if n not in NOT_PLOTTED and not _is_timing_metric(n))
+        bases = dict.fromkeys(plotted)
         return sorted(bases, key=lambda n: n != "loss")
 
     def _plot_metric_curves(self, ax: Axes, name: str) -> None:

@@ -128,9 +128,8 @@ class TrainState:
         strategy, values = split_arrays_from_state("strategy/", self.strategy_state)
         arrays = {"params": self.params, "metrics": self.epoch_metrics} | strategy
         arrays |= {f"opt/{name}": slot for name, slot in self.opt_state.items()}
-        return StateSnapshot(
-            arrays, {"run": self.get_progress_counters(), "schedule": self.schedule_state, "strategy": values}
-        )
+        plain = {"run": self.get_progress_counters(), "schedule": self.schedule_state, "strategy": values}
+        return StateSnapshot(arrays, plain)
 
     def restore(self, state: StateSnapshot) -> None:
         """Load a snapshot, overwriting parameters and optimizer state in place.

@@ -53,9 +53,8 @@ def learning_rate(task: FitSpec, run: TrainState) -> float:
 def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
     """Return the scheduled learning rate of optimizer step number `step`, counted from 0."""
     factor: Callable[..., float] = task.schedule.compute_lr_factor
-    return task.optimizer.lr * factor(
-        max(0, step - task.step_offset), task.steps_per_epoch, task.total_steps, schedule_state
-    )
+    multiplier = factor(max(0, step - task.step_offset), task.steps_per_epoch, task.total_steps, schedule_state)
+    return task.optimizer.lr * multiplier
 
 
 def get_optimizer_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> Optimizer:

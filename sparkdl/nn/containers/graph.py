@@ -68,14 +68,11 @@ def estimate_merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
     if k == 1:
         return Cost()
     if how == "matmul":
-        return estimate_dot_product_cost(n, shapes[0][-1], bias=False).in_series_with(
-            Cost(moved=sum(map(math.prod, shapes)) + n)
-        )
-    return (
-        Cost(moved=2 * n)
-        if how in CONCAT_AXES
-        else Cost(work=(k - 1) * n, depth=compute_reduction_depth(k), moved=(k + 1) * n)
-    )
+        product = estimate_dot_product_cost(n, shapes[0][-1], bias=False)
+        return product.in_series_with(Cost(moved=sum(map(math.prod, shapes)) + n))
+    if how in CONCAT_AXES:
+        return Cost(moved=2 * n)
+    return Cost(work=(k - 1) * n, depth=compute_reduction_depth(k), moved=(k + 1) * n)
 
 
 def merge_node_inputs(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
@@ -230,9 +227,8 @@ class Graph(Container):
         layers = self._map_node_names_to_layers()
         for node in self.nodes:
             if owner := _find_node_owning_parameters(node):
-                yield NamedSublayer(
-                    owner, layers[owner], infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
-                )
+                shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
+                yield NamedSublayer(owner, layers[owner], shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         shapes = self._infer_shapes(in_shape)
@@ -274,9 +270,8 @@ class Graph(Container):
         depths = dict.fromkeys(self._list_input_names(), 0)
         for node in self.nodes:
             inputs = [shapes[name] for name in node.inputs]
-            depths[node.name] = (
-                max(depths[name] for name in node.inputs) + estimate_merge_cost(node.merge, inputs).depth
-            )
+            input_depth = max(depths[name] for name in node.inputs)
+            depths[node.name] = input_depth + estimate_merge_cost(node.merge, inputs).depth
             if owner := _find_node_owning_parameters(node):
                 cost = layers[owner].estimate_cost(infer_merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
@@ -318,9 +313,8 @@ class Graph(Container):
                 uses[owner] -= 1
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
                     inner = replace(inner, exchange=replace(inner.exchange, ready=None))
-                dnode = run_backward(
-                    layers[owner], params, cache.layers[node.name], dnode, grads.get_grad_and_buffer_sums(owner), inner
-                )
+                sums = grads.get_grad_and_buffer_sums(owner)
+                dnode = run_backward(layers[owner], params, cache.layers[node.name], dnode, sums, inner)
             if needs_dx:
                 parts = merge_inputs_grad(node.merge, cache.merges[node.name], dnode)
                 for name, part in zip(node.inputs, parts, strict=True):
@@ -338,9 +332,8 @@ class Graph(Container):
         """
         needs_grad = dict.fromkeys(self._list_input_names(), needs_input_grad)
         for node in self.nodes:
-            needs_grad[node.name] = needs_gradient(g.get(_find_node_owning_parameters(node) or "", {})) or any(
-                needs_grad[name] for name in node.inputs
-            )
+            is_trained = needs_gradient(g.get(_find_node_owning_parameters(node) or "", {}))
+            needs_grad[node.name] = is_trained or any(needs_grad[name] for name in node.inputs)
         return needs_grad
 
     def _list_input_names(self) -> list[str]:

@@ -161,9 +161,8 @@ class FusedLayerChain:
         for i in reversed(range(first, len(grads))):
             name, layer = self.named[i]
             if is_observed:
-                dy = run_backward(
-                    layer, p.get(name, {}), cache[i], dy, grads[i], ctx.for_sublayer(name, ctx.dx or i > first)
-                )
+                own_ctx = ctx.for_sublayer(name, ctx.dx or i > first)
+                dy = run_backward(layer, p.get(name, {}), cache[i], dy, grads[i], own_ctx)
             else:
                 dy = layer.backward(p.get(name, {}), cache[i], dy, grads[i], inner if i > first else ctx)
         if not is_observed:
@@ -289,9 +288,8 @@ class Residual(Container):
         return body
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        ys, caches = zip(
-            *(run_forward(f, p.get(k, {}), x, ctx.for_sublayer(k)) for k, f in self._list_branches()), strict=True
-        )
+        results = (run_forward(f, p.get(k, {}), x, ctx.for_sublayer(k)) for k, f in self._list_branches())
+        ys, caches = zip(*results, strict=True)
         other = x if self.shortcut is None else ys[1]
         return np.add(ys[0], other, out=ys[0] if _can_overwrite_output(self.body) else None), list(caches)
 

@@ -91,9 +91,8 @@ class Softmax(Layer):
             The estimated operation counts and memory traffic of one sample's forward pass.
         """
         k = self.out_shape(in_shape)[-1]
-        return add_memory_cost(
-            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * compute_reduction_depth(k) + 3)
-        )
+        operations = Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * compute_reduction_depth(k) + 3)
+        return add_memory_cost(self, in_shape, operations)
 
 
 @dataclass(frozen=True)
@@ -120,9 +119,8 @@ class LogSoftmax(Layer):
             The estimated operation counts and memory traffic of one sample's forward pass.
         """
         k = self.out_shape(in_shape)[-1]
-        return add_memory_cost(
-            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * compute_reduction_depth(k) + 4)
-        )
+        operations = Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * compute_reduction_depth(k) + 4)
+        return add_memory_cost(self, in_shape, operations)
 
 
 def _require_non_scalar_shape(layer: Layer, in_shape: Shape) -> Shape:

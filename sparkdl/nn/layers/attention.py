@@ -86,11 +86,8 @@ class MultiHeadAttention(Layer):
         """
         t, d = self.out_shape(in_shape)
         inner = estimate_attention_cost(self.heads, t, t, d)
-        outer = (
-            estimate_dot_product_cost(3 * t * d, d, self.bias)
-            .in_series_with(inner)
-            .in_series_with(estimate_dot_product_cost(t * d, d, self.bias))
-        )
+        qkv = estimate_dot_product_cost(3 * t * d, d, self.bias)
+        outer = qkv.in_series_with(inner).in_series_with(estimate_dot_product_cost(t * d, d, self.bias))
         between = 2 * 4 * t * d + 4 * self.heads * t * t  # q, k, v and y, scores and weights, written and read
         return add_memory_cost(self, in_shape, outer.in_series_with(Cost(moved=between)))
 
@@ -170,9 +167,8 @@ def estimate_attention_cost(heads: int, queries: int, keys: int, width: int) -> 
     `queries` and `keys` are sequence lengths, and `width` is the total size of all heads.
     """
     rows = heads * queries
-    scores = estimate_dot_product_cost(rows * keys, width // heads, bias=False).in_series_with(
-        Cost(work=rows * keys, depth=1)
-    )
+    products = estimate_dot_product_cost(rows * keys, width // heads, bias=False)
+    scores = products.in_series_with(Cost(work=rows * keys, depth=1))
     softmax = Cost(work=rows * (5 * keys - 2), depth=2 * compute_reduction_depth(keys) + 3)
     return scores.in_series_with(softmax).in_series_with(estimate_dot_product_cost(queries * width, keys, bias=False))
 

@@ -169,16 +169,14 @@ class Conv2D(Layer):
         Returns:
             A copy of the layer that always uses the chosen algorithm.
         """
-        problem = algorithms.ConvProblem(
-            tuple(shape), self.filters, self._build_sliding_window(shape[1:]), self.groups, dtype
-        )
+        win = self._build_sliding_window(shape[1:])
+        problem = algorithms.ConvProblem(tuple(shape), self.filters, win, self.groups, dtype)
         return replace(self, algorithm=algorithms.choose_algorithm_name(self.algorithm, problem))
 
     def _choose_algorithm(self, x: Array, win: Window) -> algorithms.ConvAlgorithm:
         shape = (TYPICAL_BATCH, *x.shape[1:]) if is_batch_invariant() else x.shape
-        return algorithms.choose_conv_algorithm(
-            self.algorithm, algorithms.ConvProblem(shape, self.filters, win, self.groups, x.dtype.str)
-        )
+        problem = algorithms.ConvProblem(shape, self.filters, win, self.groups, x.dtype.str)
+        return algorithms.choose_conv_algorithm(self.algorithm, problem)
 
     def _build_sliding_window(self, in_shape: Shape) -> Window:
         win = window.build_sliding_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)

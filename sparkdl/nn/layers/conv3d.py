@@ -162,11 +162,8 @@ class _Pool3D(Layer):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         (over_plane, over_depth), (_, oh, ow, c) = self._plane_and_depth_pools, self.out_shape(in_shape)
-        both = (
-            over_plane.estimate_cost(in_shape[1:])
-            .repeat_in_parallel(in_shape[0])
-            .in_series_with(over_depth.estimate_cost((in_shape[0], oh * ow, c)))
-        )
+        planes = over_plane.estimate_cost(in_shape[1:]).repeat_in_parallel(in_shape[0])
+        both = planes.in_series_with(over_depth.estimate_cost((in_shape[0], oh * ow, c)))
         return add_memory_cost(self, in_shape, replace(both, moved=0))
 
     def _split_plane_and_depth_options(self) -> tuple[_Options, _Options]:

@@ -92,12 +92,9 @@ class CrossAttention(Layer):
             The estimated operation counts and memory traffic of one sample's forward pass.
         """
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
-        projections = estimate_dot_product_cost(t * d, d, self.bias).in_parallel_with(
-            estimate_dot_product_cost(2 * keys * d, d, self.bias)
-        )
-        inner = estimate_attention_cost(self.heads, t, keys, d).in_series_with(
-            estimate_dot_product_cost(t * d, d, self.bias)
-        )
+        per_query = estimate_dot_product_cost(t * d, d, self.bias)  # of the query projection, and of the output's
+        projections = per_query.in_parallel_with(estimate_dot_product_cost(2 * keys * d, d, self.bias))
+        inner = estimate_attention_cost(self.heads, t, keys, d).in_series_with(per_query)
         between = 2 * (2 * t + 2 * keys) * d + 4 * self.heads * t * keys
         return add_memory_cost(self, in_shape, projections.in_series_with(inner).in_series_with(Cost(moved=between)))
 
@@ -114,9 +111,8 @@ class CrossAttention(Layer):
         (query_heads, out), (k, v) = self._split_heads(query_input, q, joined), self._split_heads(context, kv)
         P = attention(query_heads, k, v, key_mask, False, out)
         y = apply_linear(joined, p["Wo"], p.get("bo")).reshape(query_input.shape)
-        return fill_masked_steps(y, query_mask, self.mask_value), _CrossAttentionCache(
-            query_input, context, q, kv, P, joined, query_mask
-        )
+        cache = _CrossAttentionCache(query_input, context, q, kv, P, joined, query_mask)
+        return fill_masked_steps(y, query_mask, self.mask_value), cache
 
     def backward(self, p: Params, cache: _CrossAttentionCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         query_input, context, q, kv, P, joined, query_mask = cache
@@ -125,11 +121,9 @@ class CrossAttention(Layer):
         query_heads, dout, d_query = self._split_heads(query_input, q, matmul(drows, p["Wo"].T), dq)
         k, v, dk, dv = self._split_heads(context, kv, dkv)
         attention_grad(query_heads, k, v, P, dout, d_query, dk, dv)
-        for name, rows, d in (
-            ("q", flatten_leading_axes(query_input), dq),
-            ("", flatten_leading_axes(context), dkv),
-            ("o", joined, drows),
-        ):
+        query_rows = flatten_leading_axes(query_input)
+        context_rows = flatten_leading_axes(context)
+        for name, rows, d in (("q", query_rows, dq), ("", context_rows, dkv), ("o", joined, drows)):
             add_product_to_gradient(get_accumulator(g, f"W{name}"), rows.T, d)
             if self.bias:
                 g[f"b{name}"] += d.sum(axis=0)

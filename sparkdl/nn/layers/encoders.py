@@ -150,10 +150,8 @@ class VisionTransformer(PackedTransformer):
         return np.full(len(x), self._compute_max_tokens_per_sample(x.shape[1:]))
 
     def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        shapes = {
-            "class_token": (self.width,),
-            "positions": (self._compute_max_tokens_per_sample(in_shape), self.width),
-        }
+        tokens = self._compute_max_tokens_per_sample(in_shape)
+        shapes = {"class_token": (self.width,), "positions": (tokens, self.width)}
         specs = {name: ParamSpec(shape, EMBEDDING_INIT) for name, shape in shapes.items()}
         scaled = [path for path in self.dense_weight_shapes if self.layer_scale and path.endswith(("out", "down"))]
         specs |= {f"{path}/scale": LayerNorm().declare_params((self.width,))["gamma"] for path in scaled}

@@ -118,9 +118,8 @@ class GroupNorm(Layer):
         return dx.reshape(dy.shape)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        return _estimate_normalization_cost(
-            self, in_shape, self.groups, math.prod(self.out_shape(in_shape)) // self.groups
-        )
+        group_size = math.prod(self.out_shape(in_shape)) // self.groups
+        return _estimate_normalization_cost(self, in_shape, self.groups, group_size)
 
 
 @dataclass(frozen=True)
@@ -179,9 +178,8 @@ class RMSNorm(Layer):
 def _estimate_normalization_cost(layer: LayerNorm | GroupNorm, in_shape: Shape, groups: int, group_size: int) -> Cost:
     """Estimate the forward compute cost of normalizing `groups` groups of `group_size` values each."""
     work, depth = groups * (5 * group_size + 2), 2 * compute_reduction_depth(group_size) + 7
-    return add_memory_cost(
-        layer, in_shape, Cost(work=work + 2 * groups * group_size * layer.affine, depth=depth + 2 * layer.affine)
-    )
+    operations = Cost(work=work + 2 * groups * group_size * layer.affine, depth=depth + 2 * layer.affine)
+    return add_memory_cost(layer, in_shape, operations)
 
 
 def _declare_affine_params(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:

@@ -54,10 +54,8 @@ class LocallyConnected2D(Layer):
         self._build_sliding_window((1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return (
-            *compute_output_size("LocallyConnected2D", in_shape, self._build_sliding_window(in_shape)),
-            self.filters,
-        )
+        size = compute_output_size("LocallyConnected2D", in_shape, self._build_sliding_window(in_shape))
+        return (*size, self.filters)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         y, window = self.out_shape(in_shape), (*self._build_sliding_window(in_shape).kernel, in_shape[2])

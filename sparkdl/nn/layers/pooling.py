@@ -77,11 +77,8 @@ class MaxPool2D(Layer):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
-        return add_memory_cost(
-            self,
-            in_shape,
-            Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps)),
-        )
+        operations = Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps))
+        return add_memory_cost(self, in_shape, operations)
 
 
 @dataclass(frozen=True)
@@ -121,11 +118,8 @@ class AvgPool2D(Layer):
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
-        return add_memory_cost(
-            self,
-            in_shape,
-            Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps) + 1),
-        )
+        operations = Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps) + 1)
+        return add_memory_cost(self, in_shape, operations)
 
     def _build_window_and_divisors(self, size: Pair) -> tuple[Window, Array]:
         win, pads = _build_pooling_window(self, (*size, 1))
@@ -321,13 +315,8 @@ class AdaptiveMaxPool1D(Layer1D):
 def _estimate_adaptive_pooling_cost(layer: _AdaptivePool2D, in_shape: Shape, count_division: bool) -> Cost:
     """Return the cost of adaptive pooling: k - 1 operations for a window of k values, plus any division."""
     out = layer.out_shape(in_shape)
-    lengths = [
-        stop - start
-        for start, stop in (adaptive.compute_window_bounds(n, m) for n, m in zip(in_shape[:2], out[:2], strict=True))
-    ]
+    bounds = (adaptive.compute_window_bounds(n, m) for n, m in zip(in_shape[:2], out[:2], strict=True))
+    lengths = [stop - start for start, stop in bounds]
     work = math.prod(int(each.sum()) for each in lengths) * out[2] - (not count_division) * math.prod(out)
-    return add_memory_cost(
-        layer,
-        in_shape,
-        Cost(work=work, depth=compute_reduction_depth(math.prod(int(n.max()) for n in lengths)) + count_division),
-    )
+    depth = compute_reduction_depth(math.prod(int(n.max()) for n in lengths)) + count_division
+    return add_memory_cost(layer, in_shape, Cost(work=work, depth=depth))

@@ -99,9 +99,8 @@ class ElmanCell(Cell):
     """The plain RNN cell: `h_t = tanh(x_t W + h_{t-1} U + b)`."""
 
     def estimate_timestep_cost(self, width: int) -> Cost:
-        return estimate_dot_product_cost(self.units, width + self.units, self.bias).in_series_with(
-            Cost(work=self.units, depth=1)
-        )
+        products = estimate_dot_product_cost(self.units, width + self.units, self.bias)
+        return products.in_series_with(Cost(work=self.units, depth=1))
 
     @flush_subnormals()
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
@@ -159,9 +158,8 @@ class GRUCell(Cell):
     def estimate_timestep_cost(self, width: int) -> Cost:
         h = self.units
         of_input, of_state = (estimate_dot_product_cost(h, n, self.bias) for n in (width, h))
-        gates = (
-            estimate_dot_product_cost(2 * h, width + h, self.bias).in_parallel_with(of_input).in_parallel_with(of_state)
-        )
+        of_both = estimate_dot_product_cost(2 * h, width + h, self.bias)
+        gates = of_both.in_parallel_with(of_input).in_parallel_with(of_state)
         return gates.in_series_with(Cost(work=8 * h, depth=7))  # r, z, n; r q and a sum; n + z (h - n)
 
     def declare_biases(self) -> dict[str, ParamSpec]:

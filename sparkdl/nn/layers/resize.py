@@ -140,14 +140,12 @@ class UpSample2D(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         check_image_shape("UpSample2D", x.shape[1:])
-        return (upsample_nearest if self.mode == "nearest" else upsample_bilinear)(
-            x, self._resolve_scale_factors()
-        ), None
+        upsample = upsample_nearest if self.mode == "nearest" else upsample_bilinear
+        return upsample(x, self._resolve_scale_factors()), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return (upsample_nearest_grad if self.mode == "nearest" else upsample_bilinear_grad)(
-            dy, self._resolve_scale_factors()
-        )
+        upsample_grad = upsample_nearest_grad if self.mode == "nearest" else upsample_bilinear_grad
+        return upsample_grad(dy, self._resolve_scale_factors())
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: one interpolation per axis if bilinear, otherwise only a copy.

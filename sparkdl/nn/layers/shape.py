@@ -208,9 +208,8 @@ class Pad(CopyLayer):
             raise InvalidValueError(f"{self}: the padding sizes (before and after) must be at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _replace_axis_length(
-            in_shape, self.axis, self.before + _get_axis_length(self, self.axis, in_shape) + self.after
-        )
+        length = self.before + _get_axis_length(self, self.axis, in_shape) + self.after
+        return _replace_axis_length(in_shape, self.axis, length)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, int]:
         self.out_shape(x.shape[1:])
@@ -277,9 +276,8 @@ class Reduce(Layer):
         expanded = np.expand_dims(dy, self._batched_reduction_axes)
         if self.how in ("max", "min"):
             chosen = cache == getattr(cache, self.how)(axis=self._batched_reduction_axes, keepdims=True)
-            dx: Array = chosen * (
-                expanded / chosen.sum(axis=self._batched_reduction_axes, keepdims=True).astype(dy.dtype)
-            )
+            share = expanded / chosen.sum(axis=self._batched_reduction_axes, keepdims=True).astype(dy.dtype)
+            dx: Array = chosen * share
             return dx
         if self.how == "mean":
             expanded = expanded / math.prod(cache.shape[axis] for axis in self._batched_reduction_axes)

@@ -113,9 +113,8 @@ class TableEmbedding(Layer):
             specs[f"{NUMBERS}/a"] = ParamSpec((numbers, self.dim), Constant(0.3))
         for part in self.inputs:
             if part.size:
-                specs[f"{escape_column_name(part)}/E"] = ParamSpec(
-                    (part.size, self._get_output_width(part)), _CategoryEmbeddingInitializer()
-                )
+                table_shape = (part.size, self._get_output_width(part))
+                specs[f"{escape_column_name(part)}/E"] = ParamSpec(table_shape, _CategoryEmbeddingInitializer())
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:

@@ -279,9 +279,8 @@ class ElementwiseLoss(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         check_target_count(type(self).__name__, z, y)
-        return apply_sample_weights(
-            *self.compute_losses_and_grads(z, y.astype(z.dtype, copy=False).reshape(z.shape)), w
-        )
+        elementwise = self.compute_losses_and_grads(z, y.astype(z.dtype, copy=False).reshape(z.shape))
+        return apply_sample_weights(*elementwise, w)
 
     def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if target_shape is None or tuple(target_shape) == tuple(out_shape):

@@ -130,9 +130,8 @@ class Joint(Loss):
                 f"Joint needs one row of targets for each row; got {len(y)} targets for {len(z)} outputs."
             )
         total, dz = 0.0, np.empty_like(z)
-        for (loss, shape, weight), columns, target_columns in zip(
-            self._iter_loss_terms(), self.build_output_slices(), self._build_target_slices(), strict=True
-        ):
+        terms = zip(self._iter_loss_terms(), self.build_output_slices(), self._build_target_slices(), strict=True)
+        for (loss, shape, weight), columns, target_columns in terms:
             target = y[:, target_columns]
             if loss.target == "classes":
                 target = target[:, 0].astype(np.int64)
@@ -171,9 +170,8 @@ class Joint(Loss):
 
     def _build_target_slices(self) -> list[slice]:
         compared = (loss.target == "values" and loss.comparable for loss in self.losses)
-        return _build_consecutive_slices(
-            [math.prod(s) if per_element else 1 for s, per_element in zip(self.shapes, compared, strict=True)]
-        )
+        widths = [math.prod(s) if per_element else 1 for s, per_element in zip(self.shapes, compared, strict=True)]
+        return _build_consecutive_slices(widths)
 
 
 def _takes_class_indices(loss: Loss) -> bool:

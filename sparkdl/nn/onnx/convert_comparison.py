@@ -28,9 +28,8 @@ def _add_where(reader: GraphImportContext, condition: Operand, a: Operand, b: Op
     """Add layers to the imported network that compute `where(condition, a, b)` with broadcasting."""
     lead = next(x for x in (condition, a, b) if isinstance(x, SymbolicTensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
-    return reader.tensors.add_merge_node(
-        "select", reader.tensors.broadcast([reader.tensors.as_tensor(x, lead) for x in (condition, a, b)])
-    )
+    operands = reader.tensors.broadcast([reader.tensors.as_tensor(x, lead) for x in (condition, a, b)])
+    return reader.tensors.add_merge_node("select", operands)
 
 
 def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Converter:
@@ -55,10 +54,8 @@ def _make_min_max_converter(largest: bool) -> Converter:
         return _add_where(reader, _add_greater_than(reader, a, b) if largest else _add_greater_than(reader, b, a), a, b)
 
     def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
-        y = functools.reduce(
-            functools.partial(add_pairwise_min_or_max, reader),
-            [reader.get_operand(op, i) for i in range(len(op.inputs))],
-        )
+        operands = [reader.get_operand(op, i) for i in range(len(op.inputs))]
+        y = functools.reduce(functools.partial(add_pairwise_min_or_max, reader), operands)
         assert isinstance(y, SymbolicTensor)
         reader.set_output(op, y)
 

@@ -169,9 +169,8 @@ def _add_dense(reader: GraphImportContext, x: SymbolicTensor, W: Array, b: Array
     x = reader.tensors.move_axes_last(x, [-1])
     last = len(x.shape)
     if last > 2:
-        x = reader.tensors.permute_and_merge_axes(
-            x, [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last]
-        )
+        groups = [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last]
+        x = reader.tensors.permute_and_merge_axes(x, groups)
     outer, (d, units) = x.shape[:-1], W.shape
     wide = len(outer) > 1
     rows = reader.net.reshape(x.node_output, (math.prod(outer), d)) if wide else x.node_output
@@ -260,9 +259,8 @@ def _convert_rms_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     axis = op.get_attribute("axis") % len(sizes)
     x = reader.tensors.move_axes_last(reader.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:]))), [-1])
     params = {"gamma": broadcast(reader.get_constant_input(op, 1), sizes[axis:]).ravel()}
-    reader.set_output(
-        op, reader.tensors.reshape(reader.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes)
-    )
+    normalized = reader.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params)
+    reader.set_output(op, reader.tensors.reshape(normalized, sizes))
 
 
 def _convert_group_norm(reader: GraphImportContext, op: OnnxNode) -> None:

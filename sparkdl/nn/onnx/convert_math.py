@@ -92,9 +92,8 @@ def _make_arithmetic_converter(operation: Merge) -> Converter:
     def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         if operation == "divide" and reader.is_input_integer(op, 0 if reader.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
-        y, *others = _align_inputs_for_old_opset_broadcast(
-            op, [reader.get_operand(op, i) for i in range(len(op.inputs))]
-        )
+        operands = [reader.get_operand(op, i) for i in range(len(op.inputs))]
+        y, *others = _align_inputs_for_old_opset_broadcast(op, operands)
         for i, x in enumerate(others, 1):
             learned = any(op.inputs[k] in reader.learned for k in range(i + 1) if not reader.is_input_dynamic(op, k))
             if operation == "add" and i == 1 and (biased := _fold_add_into_bias(reader, op)) is not None:
@@ -209,9 +208,8 @@ def _convert_softmax(reader: GraphImportContext, op: OnnxNode) -> None:
     sizes, axis = reader.tensors.get_shape(x), axis % len(x.axes)
     if op.version < 13:
         x = reader.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:])))
-    y = reader.tensors.apply_layer(
-        Softmax() if op.kind == "Softmax" else LogSoftmax(), reader.tensors.move_axes_last(x, [axis])
-    )
+    softmax = Softmax() if op.kind == "Softmax" else LogSoftmax()
+    y = reader.tensors.apply_layer(softmax, reader.tensors.move_axes_last(x, [axis]))
     reader.set_output(op, reader.tensors.reshape(y, sizes))
 
 

@@ -82,9 +82,8 @@ def _reduce_axes(
     y = x.node_output
     if sample_axes:
         images = reduction == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
-        y = reader.net.add_layer(
-            GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y
-        )
+        pool = GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes])
+        y = reader.net.add_layer(pool, y)
     left = [axis for axis in range(len(x.shape) + 1) if axis not in sample_axes]
     groups = [tuple(left.index(axis) for axis in group if axis in left) for group in x.axes]
     return SymbolicTensor(*y, tuple(group for i, group in enumerate(groups) if keepdims or i not in axes))

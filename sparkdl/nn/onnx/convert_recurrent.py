@@ -49,18 +49,15 @@ def _convert_recurrent(reader: GraphImportContext, op: OnnxNode) -> None:
     options: dict[str, Any] = {"bidirectional": directions == 2, "bias": B is not None}
     if reader.is_output_used(op, 0):
         y = reader.net.add_layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
-        sequence = reader.tensors.reshape(
-            SymbolicTensor(*y, ((1,), rows, (2,))),
-            (len(time_steps), reader.tensors.rows if rows else 1, directions, hidden_size),
-        )
+        sequence_shape = (len(time_steps), reader.tensors.rows if rows else 1, directions, hidden_size)
+        sequence = reader.tensors.reshape(SymbolicTensor(*y, ((1,), rows, (2,))), sequence_shape)
         if direction == "reverse":
             sequence = select_indices(reader, sequence, 0, time_steps[::-1])
         reader.set_output(op, sequence.transpose((1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
     if reader.is_output_used(op, 1):
         y = reader.net.add_layer(cls(hidden_size, **options), x.node_output, params)
-        last = reader.tensors.reshape(
-            SymbolicTensor(*y, (rows, (1,))), (reader.tensors.rows if rows else 1, directions, hidden_size)
-        )
+        last_shape = (reader.tensors.rows if rows else 1, directions, hidden_size)
+        last = reader.tensors.reshape(SymbolicTensor(*y, (rows, (1,))), last_shape)
         reader.set_output(op, last.transpose((0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
 

@@ -139,9 +139,8 @@ def _compute_resize_matrix(mode: str, attributes: dict[str, Any], axis_resize: _
     node = onnx.helper.make_node("Resize", names, ["y"], mode=mode, **options)
     inputs = {"roi": np.array([0, part[0], 1, part[1]], np.float32)}
     inputs["to"] = np.array([n, m], np.int64) if by_size else np.array([1, factor])
-    M, shift = (
-        evaluate_node(node, {"x": x, **inputs}, ["y"], 19)[0] for x in np.stack([np.eye(n), 0 * np.eye(n)]).astype("f4")
-    )
+    probes = np.stack([np.eye(n), 0 * np.eye(n)]).astype("f4")
+    M, shift = (evaluate_node(node, {"x": x, **inputs}, ["y"], 19)[0] for x in probes)
     return M - shift, shift[0]
 
 

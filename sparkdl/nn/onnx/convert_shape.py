@@ -174,9 +174,8 @@ def _convert_gather(reader: GraphImportContext, op: OnnxNode) -> None:
     which = np.where(which < 0, which + sizes[axis], which)
     y = select_indices(reader, x, axis, [int(i) for i in which.ravel()])
     if which.ndim == 0 and 0 not in y.axes[axis]:  # a scalar index removes the axis
-        y = reader.tensors.permute_and_merge_axes(
-            y, [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]]
-        )
+        groups = [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]]
+        y = reader.tensors.permute_and_merge_axes(y, groups)
     reader.set_output(op, reader.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
 
 
@@ -240,10 +239,8 @@ def _convert_pad(reader: GraphImportContext, op: OnnxNode) -> None:
     for axis, (before, after) in sides.items():  # negative padding crops
         n = reader.tensors.get_shape(x)[axis]
         x = select_indices(reader, x, axis, range(max(-before, 0), n - max(-after, 0)))
-    reader.set_output(
-        op,
-        _add_constant_padding(reader, x, {axis: (max(lo, 0), max(hi, 0)) for axis, (lo, hi) in sides.items()}, value),
-    )
+    added = {axis: (max(lo, 0), max(hi, 0)) for axis, (lo, hi) in sides.items()}
+    reader.set_output(op, _add_constant_padding(reader, x, added, value))
 
 
 def _add_constant_padding(
@@ -270,9 +267,8 @@ def _convert_shape_operator(reader: GraphImportContext, op: OnnxNode) -> None:
 
 def _convert_size_operator(reader: GraphImportContext, op: OnnxNode) -> None:
     reader.row_count_used = True
-    reader.constants[op.outputs[0]] = np.array(
-        math.prod(reader.tensors.get_shape(reader.get_tensor_input(op))), np.int64
-    )
+    size = math.prod(reader.tensors.get_shape(reader.get_tensor_input(op)))
+    reader.constants[op.outputs[0]] = np.array(size, np.int64)
 
 
 SHAPE_CONVERTERS: dict[str, Converter] = {

@@ -79,10 +79,8 @@ def _emit_slice(writer: GraphWriter, layer: Slice, p: Params, x: ExportedTensor,
         start = 0 if layer.step > 0 else UNBOUNDED
     if stop is None:
         stop = UNBOUNDED if layer.step > 0 else -UNBOUNDED
-    inputs = [
-        x.name,
-        *(writer.add_int_constant(int(n)) for n in (start, stop, x.to_onnx_axis(layer.axis + 1), layer.step)),
-    ]
+    bounds = (writer.add_int_constant(int(n)) for n in (start, stop, x.to_onnx_axis(layer.axis + 1), layer.step))
+    inputs = [x.name, *bounds]
     return writer.add_node("Slice", inputs, layer.out_shape(x.shape), x.order)
 
 
@@ -96,12 +94,8 @@ def _emit_take(writer: GraphWriter, layer: Take, p: Params, x: ExportedTensor, p
 def _emit_pad(writer: GraphWriter, layer: Pad, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     at = x.to_onnx_axis(layer.axis + 1)
     pads = [n if axis == at else 0 for n in (layer.before, layer.after) for axis in range(len(x.order))]
-    return writer.add_node(
-        "Pad",
-        [x.name, writer.add_int_constant(*pads), _add_scalar_constant(writer, layer.value)],
-        layer.out_shape(x.shape),
-        x.order,
-    )
+    inputs = [x.name, writer.add_int_constant(*pads), _add_scalar_constant(writer, layer.value)]
+    return writer.add_node("Pad", inputs, layer.out_shape(x.shape), x.order)
 
 
 def _emit_reduce(writer: GraphWriter, layer: Reduce, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:

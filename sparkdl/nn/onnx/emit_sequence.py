@@ -42,9 +42,8 @@ def emit_masking(writer: GraphWriter, x: ExportedTensor, keep: ExportedTensor | 
 
 def _emit_nonzero_mask(writer: GraphWriter, x: ExportedTensor, is_cumulative: bool) -> ExportedTensor:
     """Emit a mask (N, T, 1) of the nonzero steps. With `is_cumulative`, it is 1 from the first nonzero step on."""
-    sizes = writer.add_node(
-        "ReduceL1", [writer.restore_axis_order(x).name, writer.add_int_constant(2)], (x.shape[0], 1)
-    )
+    operands = [writer.restore_axis_order(x).name, writer.add_int_constant(2)]
+    sizes = writer.add_node("ReduceL1", operands, (x.shape[0], 1))
     if is_cumulative:
         sizes = writer.add_node("CumSum", [sizes.name, writer.add_int_constant(1)], sizes.shape)
     return writer.add_node("Sign", [sizes.name], sizes.shape)
@@ -173,11 +172,8 @@ def _emit_recurrent(
             for k in ("W", "U")
         ]
         if layer.bias:
-            inputs.append(
-                writer.add_weight(
-                    f"{path}/l{i}/b", np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params])
-                )
-            )
+            biases = np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params])
+            inputs.append(writer.add_weight(f"{path}/l{i}/b", biases))
         if lengths is not None:
             inputs += [lengths.name] if layer.bias else ["", lengths.name]
         last = i == layer.layers - 1 and not layer.return_sequences
@@ -192,9 +188,8 @@ def _emit_recurrent(
             x = writer.add_node("Squeeze", [y.name, writer.add_int_constant(1)], (steps, h), (1, 0, 2))
         else:
             y = writer.transpose(y, (1, 0, 2, 3))
-            x = writer.add_node(
-                "Reshape", [y.name, writer.add_int_constant(0, 0, directions * h)], (steps, directions * h), (1, 0, 2)
-            )
+            merged_shape = writer.add_int_constant(0, 0, directions * h)
+            x = writer.add_node("Reshape", [y.name, merged_shape], (steps, directions * h), (1, 0, 2))
     return x
 
 

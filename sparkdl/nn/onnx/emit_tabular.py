@@ -44,9 +44,8 @@ def _emit_embedding(
             table = p[escape_column_name(part)]["E"]
             if part.width > 1:  # index 0 is padding
                 table = np.concatenate([np.zeros_like(table[:1]), table[1:]])
-            at = writer.add_node(
-                "Cast", [writer.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64
-            )
+            column = writer.reshape(parts[part.name], (part.width,))
+            at = writer.add_node("Cast", [column.name], (part.width,), to=INT64)
             weight = writer.add_weight(f"{path}/{escape_column_name(part)}", table)
             y = writer.add_node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
             if part.width > 1:

@@ -63,9 +63,8 @@ def build_attention_function(heads: int, width: int, causal: bool) -> Any:
         ("Add", ["yo", "bo"], "y", {}),
     ]
     inputs = ["x", "W", "b", "Wo", "bo", *(["mask"] if causal else [])]
-    return _build_onnx_function(
-        make_attention_function_name(heads, width, causal), inputs, node_specs, ["heads", "causal", "bias"]
-    )
+    function_name = make_attention_function_name(heads, width, causal)
+    return _build_onnx_function(function_name, inputs, node_specs, ["heads", "causal", "bias"])
 
 
 def _build_onnx_function(

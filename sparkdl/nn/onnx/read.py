@@ -190,9 +190,8 @@ def _get_batch_first_output(reader: GraphImportContext, name: str, input_batch_a
             raise InvalidValueError("no node produces this output, so the ONNX graph is incomplete. Export it again")
         y = reader.values[name]
         batch_axis = y.axes.index((0,)) if (0,) in y.axes else input_batch_axis
-        return reader.tensors.move_axes_last(
-            y, [i for i in range(len(y.axes)) if i != batch_axis], forbid_other_axes=True
-        )
+        sample_axes = [i for i in range(len(y.axes)) if i != batch_axis]
+        return reader.tensors.move_axes_last(y, sample_axes, forbid_other_axes=True)
     except ValueError as e:
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
@@ -218,9 +217,8 @@ def _assemble_network(source: LoadedGraph, reader: GraphImportContext, ys: Seque
     for node in reversed(net.nodes.values()):
         if node.name in needed:
             needed.update(node.inputs)
-    nodes = fuse_patterns(
-        [node for node in net.nodes.values() if node.name in needed], [y.name for y in ys], net.params
-    )
+    used = [node for node in net.nodes.values() if node.name in needed]
+    nodes = fuse_patterns(used, [y.name for y in ys], net.params)
     nodes = share_layers(nodes, net.params)
     network: Layer
     before = [x.name, *(node.name for node in nodes)]

@@ -32,11 +32,9 @@ class _OperatorFusionGraph:
         The producing node must have a layer of type `layer_type` and no other consumer.
         """
         producer = self.by_name.get(node.inputs[0]) if node and len(node.inputs) == 1 else None
-        return (
-            producer
-            if producer and isinstance(producer.layer, layer_type) and self.consumers[producer.name] == 1
-            else None
-        )
+        if producer and isinstance(producer.layer, layer_type) and self.consumers[producer.name] == 1:
+            return producer
+        return None
 
 
 def fuse_patterns(nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> list[Node]:
@@ -64,9 +62,8 @@ def _fuse_rnn_last_step(graph: _OperatorFusionGraph, flatten_node: Node) -> None
     assert isinstance(layer, GRU | LSTM | SimpleRNN)
     assert isinstance(part, Slice)
     if not layer.bidirectional and part.axis == 0 and part.start == -1 and part.stop is None:
-        _replace_nodes_with_fused_layer(
-            graph, flatten_node, recurrent, replace(layer, return_sequences=False), [cut, recurrent]
-        )
+        last_step = replace(layer, return_sequences=False)
+        _replace_nodes_with_fused_layer(graph, flatten_node, recurrent, last_step, [cut, recurrent])
 
 
 def _fuse_silu(graph: _OperatorFusionGraph, product: Node) -> None:

@@ -88,9 +88,8 @@ class GraphWriter:
 
     def add_int_constant(self, *values: int) -> str:
         """Add a constant int64 vector and return its name."""
-        return self.add_weight(
-            "integers_" + "_".join(map(str, values)).replace("-", "minus"), np.array(values, np.int64)
-        )
+        name = "integers_" + "_".join(map(str, values)).replace("-", "minus")
+        return self.add_weight(name, np.array(values, np.int64))
 
     def transpose(self, x: ExportedTensor, order: Order) -> ExportedTensor:
         """Return x in the given axis order, adding a Transpose if necessary."""

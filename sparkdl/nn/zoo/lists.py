@@ -138,7 +138,6 @@ def _build_model_with_list_columns(
         nodes.append(Node(f"list{i}", "row", Sequential([*steps, *sequence_encoder])))
     if others:
         nodes.append(Node("others", "row", Sequential([select_columns(parts, others), TableEmbedding(others, dim)])))
-    nodes.append(
-        Node("logits", [node.name for node in nodes], Sequential([*_build_mlp(hidden, dropout), Dense(classes)]))
-    )
+    logits = Node("logits", [node.name for node in nodes], Sequential([*_build_mlp(hidden, dropout), Dense(classes)]))
+    nodes.append(logits)
     return _build_graph(nodes, in_shape)

@@ -28,9 +28,8 @@ def _build(config: Config) -> Network:
     ) -> list[nn.Layer]:
         """Build a convolution with BatchNorm, and map their parameters to Hugging Face tensor names."""
         norm, source = f"{path}batch_norm_{layer_index + 1}", f"{module}.normalization"
-        mappings.append(
-            TensorMapping(f"{path}conv2d_{layer_index}/W", (f"{module}.convolution.weight",), CHANNELS_LAST)
-        )
+        mapping = TensorMapping(f"{path}conv2d_{layer_index}/W", (f"{module}.convolution.weight",), CHANNELS_LAST)
+        mappings.append(mapping)
         mappings.extend(TensorMapping(f"{norm}/{name}", (f"{source}.{tensor}",)) for name, tensor in BATCH_NORM.items())
         return [nn.Conv2D(filters, kernel, stride, kernel // 2, bias=False), nn.BatchNorm()]
 
@@ -46,9 +45,8 @@ def _build(config: Config) -> Network:
             for j, conv in enumerate(convs):
                 body += [*build_conv_batch_norm(f"{path}/body/", len(body), f"{module}.layer.{j}", *conv), nn.ReLU()]
             if stride > 1 or channels != width:
-                shortcut = nn.Sequential(
-                    build_conv_batch_norm(f"{path}/shortcut/", 0, f"{module}.shortcut", width, 1, stride)
-                )
+                projection = build_conv_batch_norm(f"{path}/shortcut/", 0, f"{module}.shortcut", width, 1, stride)
+                shortcut = nn.Sequential(projection)
             layers += [nn.Residual(nn.Sequential(body[:-1]), shortcut), nn.ReLU()]
             channels = width
     return nn.Sequential([*layers, nn.GlobalAvgPool()]), mappings

@@ -51,9 +51,8 @@ class LastFullCheckpoint:
         if self._written + size > self.seal["size"]:
             return None
         self._written += size
-        return CheckpointDelta(
-            changed, {"name": self.name, **self.seal, "tables": dict(rows.firsts), "same": unchanged}
-        )
+        base = {"name": self.name, **self.seal, "tables": dict(rows.firsts), "same": unchanged}
+        return CheckpointDelta(changed, base)
 
 
 def apply_checkpoint_delta(

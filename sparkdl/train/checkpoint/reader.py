@@ -96,9 +96,8 @@ def _read_checkpoint(files: Files, path: str) -> Checkpoint:
     if missing := [name for name in REQUIRED_KEYS if name not in state]:
         raise InvalidValueError(f"the checkpoint is corrupt: {STATE} is missing the key {missing[0]!r}")
     tensors = _read_tensors(files, location, state["tensors"])
-    return Checkpoint(
-        path, state, _merge_with_full_checkpoint(files, path, state, tensors) if "builds_on" in state else tensors
-    )
+    arrays = _merge_with_full_checkpoint(files, path, state, tensors) if "builds_on" in state else tensors
+    return Checkpoint(path, state, arrays)
 
 
 def _merge_with_full_checkpoint(

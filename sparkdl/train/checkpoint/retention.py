@@ -149,9 +149,8 @@ class CheckpointFolder:
     def _read_checkpoint_summary(self, name: str) -> _CheckpointSummary:
         if name not in self._summaries:
             try:
-                self._summaries[name] = self._summarize_checkpoint(
-                    read_checksummed_json(self.files, posixpath.join(self._locate(name), STATE))
-                )
+                state = read_checksummed_json(self.files, posixpath.join(self._locate(name), STATE))
+                self._summaries[name] = self._summarize_checkpoint(state)
             except DAMAGED:
                 self._summaries[name] = _CheckpointSummary(-math.inf, None, own=False)
         return self._summaries[name]

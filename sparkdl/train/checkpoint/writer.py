@@ -116,9 +116,8 @@ class CheckpointManager:
             run: The training state to save.
             updates: Number of updates in the latest step.
         """
-        if self._is_step_checkpoint_due(run, updates) or (
-            self.every_epochs is not None and run.epoch % self.every_epochs == 0
-        ):
+        is_step_due = self._is_step_checkpoint_due(run, updates)
+        if is_step_due or (self.every_epochs is not None and run.epoch % self.every_epochs == 0):
             self.save(run)
 
     def save_final(self, run: TrainState) -> None:
@@ -240,11 +239,8 @@ class CheckpointManager:
         initial = without_average(run.opt_state)  # the training loop starts or drops the average of the weights
         if not require_same_optimizer and without_average(opt_state).keys() != initial.keys():
             opt_state = initial
-        _check_shapes_and_dtypes_match(
-            checkpoint.path,
-            {"params": tensors["params"]} | without_average(opt_state),
-            {"params": run.params} | initial,
-        )
+        saved = {"params": tensors["params"]} | without_average(opt_state)
+        _check_shapes_and_dtypes_match(checkpoint.path, saved, {"params": run.params} | initial)
         _warn_of_library_changes(checkpoint, run.params)
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}
         if not require_same_optimizer and state["schedule"].keys() != run.schedule_state.keys():

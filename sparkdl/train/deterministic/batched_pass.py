@@ -73,13 +73,10 @@ class BatchedForwardBackward:
         """
         if not isinstance(model.net, Sequential) or not are_kernels_enabled(dtype):
             return False
-        works = [
-            (child.layer, child.layer.estimate_cost(child.in_shape).work)
-            for child in model.net.children(model.in_shape)
-        ]
-        return 2 * sum(work for layer, work in works if isinstance(layer, ROW_WISE_LAYERS)) > sum(
-            work for _, work in works
-        )
+        children = model.net.children(model.in_shape)
+        works = [(layer, layer.estimate_cost(shape).work) for _, layer, shape in children]
+        row_wise = sum(work for layer, work in works if isinstance(layer, ROW_WISE_LAYERS))
+        return 2 * row_wise > sum(work for _, work in works)
 
     def compute_gradient_sums(
         self, params: Array, parts: Sequence[VirtualWorkerBatch], held: Sequence[int], sums: Mapping[Subtree, Array]
@@ -186,20 +183,16 @@ class _ForwardBackwardPass:
         named = self.batched_pass.named
         like = next(iter(self.sums.values()))
         # Backpropagation stops at the first trainable layer, whose input gradient is not needed.
-        first = next(
-            (i for i, (name, _) in enumerate(named) if needs_gradient(Gradients(like.get(name, {})))), len(named)
-        )
+        trained = (i for i, (name, _) in enumerate(named) if needs_gradient(Gradients(like.get(name, {}))))
+        first = next(trained, len(named))
         for place in reversed(range(first, len(named))):
             name, layer = named[place]
             p = self.p.get(name, {})
             cache = self.caches.pop()
             dx = place > first
             if isinstance(layer, ROW_WISE_LAYERS):
-                each = (
-                    cache
-                    if isinstance(cache, _PerWorkerActivations)
-                    else [_slice_saved_activations(cache, at) for at in self.rows]
-                )
+                is_split = isinstance(cache, _PerWorkerActivations)
+                each = cache if is_split else [_slice_saved_activations(cache, at) for at in self.rows]
                 if isinstance(layer, Dense):
                     self._sum_dense_gradients(name, each, dy)
                 else:
@@ -235,9 +228,8 @@ class _ForwardBackwardPass:
             zero_untouched_gradients(places)
 
         if p:
-            self._sum_gradients_in_tree_order(
-                {first: tree[name] for first, tree in self.sums.items()}, backpropagate_slice
-            )
+            sums = {first: tree[name] for first, tree in self.sums.items()}
+            self._sum_gradients_in_tree_order(sums, backpropagate_slice)
         else:
             for i in range(len(self.parts)):
                 backpropagate_slice(i, {})
@@ -252,9 +244,8 @@ class _ForwardBackwardPass:
             def write_bias_gradient(slice_index: int, g: Any) -> None:
                 _sum_rows_into(g["b"], dy[self.rows[slice_index]])
 
-            self._sum_gradients_in_tree_order(
-                {first: {"b": each["b"]} for first, each in own.items()}, write_bias_gradient
-            )
+            bias_sums = {first: {"b": each["b"]} for first, each in own.items()}
+            self._sum_gradients_in_tree_order(bias_sums, write_bias_gradient)
         if not like["W"].flags.writeable:
             return
         for at in range(0, len(like["W"]), BLOCK):
@@ -267,9 +258,8 @@ class _ForwardBackwardPass:
                     flatten_leading_axes(dy[self.rows[slice_index]]),
                 )
 
-            self._sum_gradients_in_tree_order(
-                {first: {"W": each["W"][block]} for first, each in own.items()}, write_weight_gradient
-            )
+            weight_sums = {first: {"W": each["W"][block]} for first, each in own.items()}
+            self._sum_gradients_in_tree_order(weight_sums, write_weight_gradient)
 
     def _sum_gradients_in_tree_order(
         self, output_buffers: Mapping[int, Any], write_gradient: Callable[[int, Any], None]

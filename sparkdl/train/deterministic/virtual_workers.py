@@ -48,9 +48,8 @@ class VirtualWorkers:
     def __init__(self, shard: ShardWorker) -> None:
         task = shard.task
         reader = shard.reader
-        if any(
-            getattr(layer, "algorithm", "") == "tuned" for layer, _ in iter_layers(task.model.net, task.model.in_shape)
-        ):
+        layers = iter_layers(task.model.net, task.model.in_shape)
+        if any(getattr(layer, "algorithm", "") == "tuned" for layer, _ in layers):
             raise ConfigError(
                 'virtual_workers cannot be combined with a convolution that has algorithm = "tuned", because '
                 'timing-based selection is not deterministic. Use algorithm="auto".'
@@ -60,18 +59,15 @@ class VirtualWorkers:
         self._threads = shard.threads
         placement = Placement.from_rank_count(len(task.info.train_counts), ranges=self.count)
         ranges = reader.slice_by_hash_range(self.count)
-        self._workers = [
-            ShardWorker(task, reader, RowAssignment(i, *ranges[i]))
-            for i in placement.get_hash_ranges(shard.share.number)
-        ]
+        hash_ranges = placement.get_hash_ranges(shard.share.number)
+        self._workers = [ShardWorker(task, reader, RowAssignment(i, *ranges[i])) for i in hash_ranges]
         if not is_blas_single_threaded():
             make_blas_single_threaded()
         self._batched_pass: BatchedForwardBackward | None = None
         is_one_pass = task.training.accumulate == 1 and task.training.microbatch_size is None
         if is_one_pass and BatchedForwardBackward.is_batching_faster(task.model, task.training.dtype):
-            self._batched_pass = BatchedForwardBackward(
-                task.model, self.count, -(-task.training.batch_size // self.count)
-            )
+            rows_per_worker = -(-task.training.batch_size // self.count)
+            self._batched_pass = BatchedForwardBackward(task.model, self.count, rows_per_worker)
 
     def compute_gradient_sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient sums for the virtual workers of this data shard.
@@ -127,11 +123,8 @@ class VirtualWorkers:
                     x, loss_gradient = self._load_batch_and_loss_function(
                         worker, index, epoch, totals[worker.share.number]
                     )
-                    rows.append(
-                        VirtualWorkerBatch(
-                            worker.share.number, x, worker.create_forward_context(epoch, step, profile), loss_gradient
-                        )
-                    )
+                    ctx = worker.create_forward_context(epoch, step, profile)
+                    rows.append(VirtualWorkerBatch(worker.share.number, x, ctx, loss_gradient))
         data_s = time.perf_counter() - begun
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
             self._batched_pass.compute_gradient_sums(params, rows, held, vecs)

@@ -44,11 +44,8 @@ def remap_embedding_indices(tables: SparseEmbeddings, rows: Array, x: Array) -> 
             positions = np.empty(table.size, np.intp)
             positions[kept] = np.arange(len(kept))
             indices = positions[bags.indices]
-        cells = (
-            bags._replace(indices=indices).serialize_vectors()
-            if SparseVectorBatch.is_sparse_column(x[:, table.entries[0]])
-            else indices
-        )
+        is_bag = SparseVectorBatch.is_sparse_column(x[:, table.entries[0]])
+        cells = bags._replace(indices=indices).serialize_vectors() if is_bag else indices
         result[:, table.entries] = cells.reshape(len(x), len(table.entries))
     return result
 

@@ -124,9 +124,8 @@ class SparseEmbeddings:
 
         Rows are numbered as if all embedding tables were concatenated.
         """
-        return np.unique(
-            np.concatenate([self.table_row_boundaries[:-1], *(self.to_global_indices(x).reshape(-1) for x in samples)])
-        )
+        indices = [self.table_row_boundaries[:-1], *(self.to_global_indices(x).reshape(-1) for x in samples)]
+        return np.unique(np.concatenate(indices))
 
     @cached_property
     def table_row_boundaries(self) -> Array:

@@ -56,9 +56,8 @@ class EmbeddingWorkingSet:
         """
         samples = list(samples)
         has_bags = any(x.dtype == object for x in samples)
-        return cls(
-            whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.find_used_rows(samples)
-        )
+        rows = find_used_embedding_rows(tables, samples) if has_bags else tables.find_used_rows(samples)
+        return cls(whole, tables, rows)
 
     @classmethod
     def without_rows(cls, whole: Model, tables: SparseEmbeddings) -> EmbeddingWorkingSet:
@@ -81,9 +80,8 @@ class EmbeddingWorkingSet:
     @cached_property
     def reduced_model(self) -> Model:
         """The model with only the selected embedding rows. Pass its inputs through `remap_sample_indices` first."""
-        return self.whole.with_resized_embeddings(
-            {name: len(rows) for name, rows in self._embedding_rows_by_parameter.items()}
-        )
+        sizes = {name: len(rows) for name, rows in self._embedding_rows_by_parameter.items()}
+        return self.whole.with_resized_embeddings(sizes)
 
     @property
     def layout(self) -> Layout:
@@ -103,9 +101,8 @@ class EmbeddingWorkingSet:
         if x.dtype == object:
             return remap_embedding_indices(tables, self.rows, x)
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
-        flat[:, tables.index_input_positions] = np.searchsorted(self.rows, tables.to_global_indices(x)) - (
-            self.table_start_offsets[tables.table_number_by_input] + tables._offset_by_input
-        )
+        offsets = self.table_start_offsets[tables.table_number_by_input] + tables._offset_by_input
+        flat[:, tables.index_input_positions] = np.searchsorted(self.rows, tables.to_global_indices(x)) - offsets
         return flat.reshape(x.shape)
 
     def gather_from_full_vector(self, whole: Array, *, out: Array | None = None) -> Array:
@@ -184,9 +181,8 @@ class EmbeddingWorkingSet:
         own = ParameterShard(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
         dense = sum(place.stop - place.start for place in self._non_embedding_slices)
         if dense > MAX_GATHERED and not sums.batch_norm_sums.size:
-            return apply_update(
-                task, run, sums, own=replace(own, step=partial(self._run_optimizer_in_place, task, run))
-            )
+            in_place = replace(own, step=partial(self._run_optimizer_in_place, task, run))
+            return apply_update(task, run, sums, own=in_place)
         run.params = self.gather_from_full_vector(params) if taken is None else taken
         run.opt_state = self.gather_state(slots)
         try:
@@ -250,9 +246,8 @@ class EmbeddingWorkingSet:
             vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
             at: Sorted positions in `self.rows` of the embedding rows to use.
         """
-        return np.concatenate(
-            [table[places].reshape(-1) for table, places in self._iter_embedding_table_views(vec, at)]
-        )
+        values = [table[places].reshape(-1) for table, places in self._iter_embedding_table_views(vec, at)]
+        return np.concatenate(values)
 
     def count_values_in_rows(self, at: Array) -> int:
         """Count the scalar values in some of the selected embedding rows.

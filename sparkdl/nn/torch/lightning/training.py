@@ -193,9 +193,8 @@ class TrainingStep:
         """Return the first form that runs and broadcasts the fewest columns (N, 1) against vectors (N,)."""
         pairs: dict[Form, int] = {}
         snapshot = Snapshot(self._view)
-        for mutes, batch, floats, axis in itertools.product(
-            (True, False), range(batches), (True, False), (False, True)
-        ):
+        variants = itertools.product((True, False), range(batches), (True, False), (False, True))
+        for mutes, batch, floats, axis in variants:
             form = Form(batch, floats, axis, mutes)
             if 0 in pairs.values() or any(f.batch != batch or f.mutes_metrics != mutes for f in pairs):
                 break
