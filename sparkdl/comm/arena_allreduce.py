@@ -88,9 +88,8 @@ def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> RankPlacement:
         slot_bytes = _choose_shared_buffer_bytes(max(_allgather_number(t, len(arena.members), tag)))
         memory = None
         if len(arena.members) > 1:
-            memory = map_shared_memory(
-                t, arena.members, arenas.compute_arena_bytes(len(arena.members), slot_bytes), tag
-            )
+            nbytes = arenas.compute_arena_bytes(len(arena.members), slot_bytes)
+            memory = map_shared_memory(t, arena.members, nbytes, tag)
         arena.attach_memory(memory, slot_bytes)
         arena.layout = RankPlacement.from_host_names(_allgather_number(t, arena.members[0], tag))
     return arena.layout
@@ -115,10 +114,8 @@ def matches_recursive_doubling_sum_order(layout: RankPlacement) -> bool:
     The answer depends on `layout`, the assignment of ranks to hosts.
     """
     sizes = {len(members) for members in layout.ranks_by_host}
-    size, consecutive = (
-        len(layout.groups),
-        all(m == (*range(m[0], m[0] + len(m)),) for m in map(tuple, layout.ranks_by_host)),
-    )
+    size = len(layout.groups)
+    consecutive = all(m == (*range(m[0], m[0] + len(m)),) for m in map(tuple, layout.ranks_by_host))
     return len(layout.ranks_by_host) in (1, size) or (len(sizes) == 1 and consecutive and size & (size - 1) == 0)
 
 

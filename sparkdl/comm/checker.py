@@ -153,9 +153,8 @@ class _SymbolicCollectiveExecutor:
                 f"is added twice. "
                 "Each rank must contribute to a sum exactly once."
             )
-        return SymbolicSum(
-            a.ranks | b.ranks, self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms))
-        )
+        form = self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms))
+        return SymbolicSum(a.ranks | b.ranks, form)
 
 
 def _validate_schedule_step(rank: int, step_index: int, step: ScheduleStep, size: int, count: int) -> None:

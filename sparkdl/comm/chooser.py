@@ -310,10 +310,8 @@ class AllReducer:
         links = NetworkMeasurements(flat, flat if t.size == 2 else measure_latency_and_bandwidth(t, [range(2)]))
         if hosts.is_hierarchical:
             heads = [ranks[0] for ranks in hosts.ranks_by_host]
-            links = links._replace(
-                within=measure_latency_and_bandwidth(t, hosts.ranks_by_host),
-                between=measure_latency_and_bandwidth(t, [heads]),
-            )
+            links = links._replace(within=measure_latency_and_bandwidth(t, hosts.ranks_by_host))
+            links = links._replace(between=measure_latency_and_bandwidth(t, [heads]))
         if len(layout.ranks_by_host) < t.size:
             links = links._replace(arenas=layout)
         if names is not None:

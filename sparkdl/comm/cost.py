@@ -58,9 +58,8 @@ def recursive_doubling_cost(p: int, n: float, link: LinkCost, segment: float = 0
     p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
     transfer and to reduce one byte.
     """
-    return (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma)) + _estimate_non_power_of_two_cost(
-        p, n, link
-    )
+    doubling_s = (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma))
+    return doubling_s + _estimate_non_power_of_two_cost(p, n, link)
 
 
 def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:

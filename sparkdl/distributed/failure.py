@@ -117,9 +117,8 @@ class FailureEvidence:
         if isinstance(job_error, DriverUnreachableError):  # if no rank reached the driver, a restart will not help
             return LaunchFailure(job_error, transient=bool(self.hosts), unreachable=True)
         unreachable = any(failure.kind == RendezvousError.__name__ for failure in self.failed.values())
-        blamed = [
-            rank for rank, _ in Counter(f.culprit for f in self.failed.values()).most_common() if rank is not None
-        ]
+        by_blame = Counter(f.culprit for f in self.failed.values()).most_common()
+        blamed = [rank for rank, _ in by_blame if rank is not None]
         lost = [rank for rank in blamed if rank not in self.failed] or list(self.lost) or blamed
         if lost:
             return LaunchFailure(self._build_lost_rank_error(lost[0]), transient=True, unreachable=unreachable)

@@ -38,9 +38,8 @@ def simulate_batch_sizes(
     base = task.training.batch_size
     for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
         larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
-        row = pick_fewest_workers_near_best_speed(
-            list(simulate_worker_counts(conditions, strategy_name, config, larger, workers))
-        )
+        rows = list(simulate_worker_counts(conditions, strategy_name, config, larger, workers))
+        row = pick_fewest_workers_near_best_speed(rows)
         yield BatchSizeEstimate(size, row.workers, samples / row.samples_per_s)
 
 

@@ -177,10 +177,8 @@ class TrainingPlan:
 
     def __str__(self) -> str:
         sizes = sorted({row.workers for rows in self.rows.values() for row in rows})
-        lines = [
-            ["workers", *self.rows],
-            *([str(n), *(self._format_epoch_time_and_cost(mode, n) for mode in self.rows)] for n in sizes),
-        ]
+        body = ([str(n), *(self._format_epoch_time_and_cost(mode, n) for mode in self.rows)] for n in sizes)
+        lines = [["workers", *self.rows], *body]
         bottlenecks = [["bottleneck", "from", "remedy"]]
         bottlenecks += [[x.name, f"{x.workers} workers" if x.workers else "-", x.moved_by] for x in self.limits]
         parts = [format_table(bottlenecks, align="<")]
@@ -440,10 +438,8 @@ def _count_training_rows(config: Config, data: Any) -> int:
             count = data.count()
     else:
         path = str(data_config.train if data is None else data)
-        count = sum(
-            batch.num_rows
-            for batch in read_path(path, list(data_config.spec.label_columns or data_config.spec.features[:1]))
-        )
+        batches = read_path(path, list(data_config.spec.label_columns or data_config.spec.features[:1]))
+        count = sum(batch.num_rows for batch in batches)
     return round(int(count) * (1 - data_config.spec.valid_fraction))
 
 

@@ -156,9 +156,8 @@ def _simulate_worker_count(
     alone_s = seconds
     if not settings.compute_s:
         alone_rows = float(settings.rows or batch)
-        alone_s = _estimate_compute_time_per_update(
-            conditions.step(_count_rows_per_microbatch(alone_rows, training.accumulate)), ComputePerUpdate(alone_rows)
-        )
+        alone_step = conditions.step(_count_rows_per_microbatch(alone_rows, training.accumulate))
+        alone_s = _estimate_compute_time_per_update(alone_step, ComputePerUpdate(alone_rows))
     pauses_s = settings.compute.pause * settings.compute.pause_s
     through = report.throughput
     return ScalingEstimate(

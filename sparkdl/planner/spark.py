@@ -60,9 +60,8 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     memory = find_min_task_memory(facts, get_task_memory_limit(context))
     memory_bytes = None if memory is None else memory[0]
     task = resolve_embedding_updates(task, config.strategy)
-    steps = run_in_spark_tasks(
-        context, partial(_measure_step_times_in_task, _choose_timing_method(task, memory_bytes), task), tasks
-    )
+    measure = partial(_measure_step_times_in_task, _choose_timing_method(task, memory_bytes), task)
+    steps = run_in_spark_tasks(context, measure, tasks)
     network = getattr(config.strategy, "network", TransportOptions())
     trials = (
         []

@@ -126,11 +126,9 @@ class CollectiveScheduleSimulator:
             return lockstep.vectorize_symmetric_schedule(
                 self.schedule, self.count, self.segment, self.itemsize, self.cluster
             )
-        return (
-            lockstep.vectorize_schedule(self._communication_rounds_by_rank, self.itemsize, self.cluster)
-            if self._message_count <= MAX_SIMULATED_MESSAGES
-            else None
-        )
+        if self._message_count <= MAX_SIMULATED_MESSAGES:
+            return lockstep.vectorize_schedule(self._communication_rounds_by_rank, self.itemsize, self.cluster)
+        return None
 
 
 class SharedMemoryAllreduceSimulator:

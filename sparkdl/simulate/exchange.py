@@ -37,9 +37,8 @@ def message_bytes(setting: SimulationInputs, compressor: Compressor) -> tuple[fl
     size = setting.trainable_parameter_count
     if isinstance(compressor, Uncompressed):
         return setting.nbytes, 0.0
-    return compressor.compressed_nbytes(
-        size, setting.itemsize, setting.segments
-    ), setting.nbytes - size * setting.itemsize
+    compressed = compressor.compressed_nbytes(size, setting.itemsize, setting.segments)
+    return compressed, setting.nbytes - size * setting.itemsize
 
 
 def build_reduction_collectives(

@@ -71,10 +71,8 @@ class SimulatedPipeline(SimulatedStrategy):
             The microbatch size, the equivalent number of whole-model passes, and the worker's fraction of the
                 parameters.
         """
-        parts, count = (
-            self._count_stages_and_replica_workers(workers)[1],
-            self.resolve_microbatch_count(workers, rows).microbatches,
-        )
+        _, parts = self._count_stages_and_replica_workers(workers)
+        count = self.resolve_microbatch_count(workers, rows).microbatches
         return ComputePerUpdate(rows * parts / count, count / parts, 1 / parts)
 
     def _count_stages_and_replica_workers(self, workers: int) -> tuple[int, int]:
@@ -104,10 +102,8 @@ class SimulatedPipeline(SimulatedStrategy):
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
         cluster = setting.cluster
-        (stages, parts), count = (
-            self._count_stages_and_replica_workers(cluster.workers),
-            self._max_microbatches(cluster.workers),
-        )
+        stages, parts = self._count_stages_and_replica_workers(cluster.workers)
+        count = self._max_microbatches(cluster.workers)
         replicas = cluster.workers // parts
         link = cluster.get_link_cost(0, parts // stages if stages > 1 else 0)
         message_s = link.alpha + self.message_bytes * link.beta if self.message_bytes and stages > 1 else 0.0
@@ -117,9 +113,8 @@ class SimulatedPipeline(SimulatedStrategy):
             group_setting, "rabenseifner", self.bucket_bytes, self.compressor, 1 / parts
         )
         used = replace(cluster, workers=replicas * parts)
-        scalar_sums = [
-            AllreduceSimulator("recursive_doubling", replica_group if self.asynchronous else used, SCALARS_BYTES)
-        ] * 2
+        scalar = AllreduceSimulator("recursive_doubling", replica_group if self.asynchronous else used, SCALARS_BYTES)
+        scalar_sums = [scalar] * 2
         clocks, waited = np.zeros(used.workers), 0.0
         for seconds in setting.sample_compute_times(setting.steps):
             own = seconds[: used.workers]

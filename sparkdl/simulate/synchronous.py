@@ -42,14 +42,12 @@ class SimulatedAllReduce(SimulatedStrategy):
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         if not isinstance(self.compressor, Uncompressed) or setting.cluster.workers == 1:
-            return simulate_synchronous_training(
-                setting, build_reduction_collectives(setting, self.algorithm, self.compressor), 1
-            )
+            collectives = build_reduction_collectives(setting, self.algorithm, self.compressor)
+            return simulate_synchronous_training(setting, collectives, 1)
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
-        return _simulate_allreduce_during_backward(
-            setting, SimulatedBucketedAllreduce.from_simulation_inputs(setting, self.algorithm, self.bucket_bytes)
-        )
+        buckets = SimulatedBucketedAllreduce.from_simulation_inputs(setting, self.algorithm, self.bucket_bytes)
+        return _simulate_allreduce_during_backward(setting, buckets)
 
 
 @dataclass(frozen=True)
@@ -72,11 +70,8 @@ class SimulatedAveraging(SimulatedStrategy):
         cluster, nbytes = setting.cluster, setting.nbytes
         shares = AllreduceSimulator(self.algorithm, cluster, SCALARS_BYTES)
         slots = [AllreduceSimulator(self.algorithm, cluster, nbytes)] * (setting.slots if self.slots else 0)
-        return simulate_synchronous_training(
-            setting,
-            [shares, *build_reduction_collectives(setting, self.algorithm, self.compressor), *slots],
-            self.period,
-        )
+        collectives = [shares, *build_reduction_collectives(setting, self.algorithm, self.compressor), *slots]
+        return simulate_synchronous_training(setting, collectives, self.period)
 
 
 @dataclass(frozen=True)
@@ -103,9 +98,8 @@ class SimulatedDriverAggregation(SimulatedStrategy):
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         if self.slots:
-            setting = setting._replace(
-                nbytes=setting.nbytes + setting.slots * setting.trainable_parameter_count * setting.itemsize
-            )
+            nbytes = setting.nbytes + setting.slots * setting.trainable_parameter_count * setting.itemsize
+            setting = setting._replace(nbytes=nbytes)
         size, n, link, period = setting.cluster.workers, setting.nbytes, setting.cluster.link, self.period
         depths = [self.depth] if self.depth else range(1, max(1, (size - 1).bit_length()) + 1)
         depth = min(depths, key=lambda d: self._estimate_reduction_seconds(d, setting))

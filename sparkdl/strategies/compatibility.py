@@ -318,9 +318,8 @@ def check_compatibility(
     Raises:
         ConfigError: If the combination is not supported.
     """
-    for conflict, option in find_conflicts(
-        TrainingSetup(strategy, training or Training(), optimizer, net, distillation)
-    ):
+    setup = TrainingSetup(strategy, training or Training(), optimizer, net, distillation)
+    for conflict, option in find_conflicts(setup):
         name = type(strategy).__name__
         if conflict.option is None:
             raise ConfigError(

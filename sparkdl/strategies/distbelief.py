@@ -56,9 +56,8 @@ class DistBelief(ModelParallel):
         division = self._partition_model(context.task, context.comm.size)
         steps: _ModelReplicaTrainer
         if self.consistency == "async":
-            steps = _AsyncReplicaTrainer(
-                context, WorkerGroup(context.comm, context.new_group, self.num_stages * self.tensor)
-            )
+            group = WorkerGroup(context.comm, context.new_group, self.num_stages * self.tensor)
+            steps = _AsyncReplicaTrainer(context, group)
         else:
             steps = _BoundedStalenessReplicaTrainer(context)
         steps.connect(division, servers)

@@ -255,9 +255,8 @@ def _embed_rows(task: BroadcastRef[FitSpec], epoch: int, step: int, inputs: _Ste
     params, rows, _ = inputs
     worker = receive_rows(get_cached_shard_worker(task.value, shard), rows and rows.value)
     batches = [worker.load_training_batch(index, epoch) for index in worker.rows.get_minibatch_indices(epoch, step)]
-    return negatives.embed_rows(
-        task.value.model, params.value, batches, worker.create_forward_context(epoch, step, None)
-    )
+    ctx = worker.create_forward_context(epoch, step, None)
+    return negatives.embed_rows(task.value.model, params.value, batches, ctx)
 
 
 def _evaluate_groups(

@@ -61,9 +61,8 @@ class Float16(OptionalFeedbackCompressor):
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         exponent, values = split_leading_values(message, 1, np.int32)
-        out += _scale_by_power_of_two(values.view(np.float16).astype(out.dtype), int(exponent[0])) * out.dtype.type(
-            scale
-        )
+        decoded = _scale_by_power_of_two(values.view(np.float16).astype(out.dtype), int(exponent[0]))
+        out += decoded * out.dtype.type(scale)
 
 
 @dataclass(frozen=True)

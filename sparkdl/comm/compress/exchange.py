@@ -162,9 +162,8 @@ def _reduce_scatter_then_allgather(
     out, sends = [], []
     for shift in range(1, t.size):
         to, source = (t.rank + shift) % t.size, (t.rank - shift) % t.size
-        piece = _CompressedChunk(
-            *chunks[to], compressor.encode_without_error_feedback(gradient[slice(*chunks[to])], state, rng)
-        )
+        encoded = compressor.encode_without_error_feedback(gradient[slice(*chunks[to])], state, rng)
+        piece = _CompressedChunk(*chunks[to], encoded)
         if piece.message.size:
             sends.append(t.isend(to, tag, piece.message))
             out.append(piece)
@@ -172,10 +171,8 @@ def _reduce_scatter_then_allgather(
             t.recv(source, tag, incoming)
             compressor.decode_and_add(total, incoming)
     wait_for_all(sends)
-    offsets = (
-        0,
-        *np.cumsum([compressor.compressed_nbytes(stop - start, gradient.itemsize) for start, stop in chunks]).tolist(),
-    )
+    sizes = [compressor.compressed_nbytes(stop - start, gradient.itemsize) for start, stop in chunks]
+    offsets = (0, *np.cumsum(sizes).tolist())
     messages = np.empty(offsets[-1], np.uint8)
     messages[offsets[t.rank] : offsets[t.rank + 1]] = compressor.encode_without_error_feedback(total, state, rng)
     allgather(t, messages, offsets, tag)

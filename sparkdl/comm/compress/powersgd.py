@@ -76,9 +76,8 @@ class PowerSGD(SummableCompressor):
         if not is_finite(first):
             return nonfinite_marker(), nonfinite_marker()
         ps = [_orthonormalize(p) for p in _split_into_views(first, [(m.rank, m.rows) for m in matrices])]
-        second = np.concatenate(
-            [(p @ m.view_as_matrix(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]]
-        )
+        q_parts = [(p @ m.view_as_matrix(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]]
+        second = np.concatenate(q_parts)
         own = _pack_low_rank_factors(header, ps, second, own_rest)
         reduce(second)
         if not is_finite(second):

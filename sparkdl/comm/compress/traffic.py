@@ -62,9 +62,8 @@ def estimate_compression_traffic(
         sent = 2 * (ranks - 1) / ranks * sum(compressor.compressed_nbytes(chunk, itemsize) for chunk in chunks)
     else:
         sent = 2 * (ranks - 1) / ranks * compressor.compressed_nbytes(size, itemsize, segments)
-    return CompressionTrafficEstimate(
-        sent, dense, _format_increased_traffic_warning(compressor, route, sent, dense, ranks) if sent > dense else None
-    )
+    warning = _format_increased_traffic_warning(compressor, route, sent, dense, ranks) if sent > dense else None
+    return CompressionTrafficEstimate(sent, dense, warning)
 
 
 def _format_increased_traffic_warning(

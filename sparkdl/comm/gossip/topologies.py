@@ -131,9 +131,8 @@ class RandomOut(Topology):
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         targets = _draw_destination_ranks(self.seed, step, size, min(self.out, size - 1))
-        return build_directed_neighbours(
-            rank, size, targets[rank], _find_sender_ranks(self.seed, step, size, len(targets[rank]))[rank]
-        )
+        sources = _find_sender_ranks(self.seed, step, size, len(targets[rank]))[rank]
+        return build_directed_neighbours(rank, size, targets[rank], sources)
 
 
 @dataclass(frozen=True)

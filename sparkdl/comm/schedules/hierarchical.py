@@ -68,7 +68,6 @@ class HierarchicalSchedule:
         if local_rank < self.leaders:
             peers = [ranks[local_rank] for ranks in self.hosts.ranks_by_host]
             own = bounds[local_rank + 1] - bounds[local_rank]
-            yield from base.shift_message_ranges(
-                base.restrict_schedule_to_ranks(peers, self.between, rank, own, segment), bounds[local_rank]
-            )
+            steps = base.restrict_schedule_to_ranks(peers, self.between, rank, own, segment)
+            yield from base.shift_message_ranges(steps, bounds[local_rank])
         yield from base.restrict_schedule_to_ranks(host, spread, rank, count, segment)

@@ -153,9 +153,8 @@ class Connector:
         sock.setblocking(False)
         code = sock.connect_ex(address)
         if code in (0, errno.EINPROGRESS):  # how it went shows once the socket is writable
-            self.handshakes.start_outgoing_handshake(
-                sock, address[0], connection, self._run_client_handshake(connection)
-            )
+            protocol = self._run_client_handshake(connection)
+            self.handshakes.start_outgoing_handshake(sock, address[0], connection, protocol)
         else:
             sock.close()
             self._schedule_connection_retry(connection, OSError(code, os.strerror(code)))
@@ -195,9 +194,8 @@ class Connector:
         if self._is_duplicate(connection):  # two concurrent connections authenticated as the same rank
             if memory is not None:
                 memory.close()
-            self.handshakes.reject_connection(
-                handshake, auth.HandshakeRejected(f"rank {connection.peer} is connected already")
-            )
+            refusal = auth.HandshakeRejected(f"rank {connection.peer} is connected already")
+            self.handshakes.reject_connection(handshake, refusal)
             return
         self.streams[connection] = handshake.stream
         self._missing.remove(connection)

@@ -147,9 +147,8 @@ class HandshakeEventLoop(Generic[T]):
                 self._advance_handshake(key.data, finished_handshakes)
         now = time.monotonic()
         for handshake in [each for each in self._open if each.deadline <= now]:
-            self._close_failed_handshake(
-                handshake, TimeoutError(f"no answer within {HANDSHAKE_S:g} s"), finished_handshakes
-            )
+            timeout = TimeoutError(f"no answer within {HANDSHAKE_S:g} s")
+            self._close_failed_handshake(handshake, timeout, finished_handshakes)
         return finished_handshakes
 
     def reject_connection(self, handshake: Handshake[T], error: Exception) -> None:

@@ -122,10 +122,8 @@ class HeartbeatMonitor:
             self._monitor_peers()
         except Exception as error:  # the thread must not end silently: the peers would wait for its heartbeat
             log.exception("the heartbeat of rank %d failed", self._rank)
-            self._record_first_failure(
-                CommError(f"the heartbeat failed: {error}", rank=self._rank),
-                ControlFrame(ControlFrameKind.ABORT, self._rank, str(error)),
-            )
+            frame = ControlFrame(ControlFrameKind.ABORT, self._rank, str(error))
+            self._record_first_failure(CommError(f"the heartbeat failed: {error}", rank=self._rank), frame)
         finally:
             for peer in self._peers.values():
                 peer.stream.close()
@@ -175,9 +173,8 @@ class HeartbeatMonitor:
                 if frame.kind is ControlFrameKind.ABORT:
                     source = "" if frame.culprit == peer.rank else f" (reported by rank {peer.rank})"
                     reason = f"rank {frame.culprit} failed: {frame.text}{source}"
-                    self._record_first_failure(
-                        PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit), frame
-                    )
+                    aborted = PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit)
+                    self._record_first_failure(aborted, frame)
                     return
         except (OSError, FrameError) as error:
             self._mark_peer_lost(peer, str(error))

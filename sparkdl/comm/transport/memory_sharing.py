@@ -70,9 +70,8 @@ def offer_shared_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     channel = None
     if accepted and memory is not None:
         with suppress(OSError):
-            channel = SharedMemoryChannel(
-                memory, 0, _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY)
-            )
+            peer_fd = _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY)
+            channel = SharedMemoryChannel(memory, 0, peer_fd)
     with _close_channel_on_error(channel):
         yield struct.pack("<?", channel is not None), 0
     return channel

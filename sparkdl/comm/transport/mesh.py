@@ -320,9 +320,8 @@ class FullMeshTransport(Transport):
         error = error_type(
             reason, rank=self.rank, peer=blocking_op.peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit
         )
-        self._disconnect(
-            error, ControlFrame(ControlFrameKind.ABORT, error.culprit if error.culprit is not None else -1, str(error))
-        )
+        frame = ControlFrame(ControlFrameKind.ABORT, error.culprit if error.culprit is not None else -1, str(error))
+        self._disconnect(error, frame)
         return error
 
     def _disconnect(self, error: CommError, final_frame: ControlFrame) -> None:

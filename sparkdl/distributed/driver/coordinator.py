@@ -200,10 +200,8 @@ class Coordinator(AbstractContextManager["Coordinator"]):
         """Register an authenticated rank, pass it to the reader thread and send it a first heartbeat."""
         rank = handshake.result.peer
         self._check_new_connection(handshake.result)
-        wire, sending = (
-            MessageConnection(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes),
-            threading.Lock(),
-        )
+        wire = MessageConnection(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes)
+        sending = threading.Lock()
         with sending:
             with self._lock:
                 if self._closed.is_set():

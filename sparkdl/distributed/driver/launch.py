@@ -188,9 +188,8 @@ class LaunchMonitor:
             if self._scheduled is not None and self._supervisor.all_connected:
                 self._scheduled.mark_connected()
         elif kind == MessageKind.FETCH:  # a newer state cannot arrive without this rank
-            self._coordinator.send(
-                rank, kind, {}, {"values": loop.run.strategy_state[data["name"]][(*data["index"], ...)]}
-            )
+            values = loop.run.strategy_state[data["name"]][(*data["index"], ...)]
+            self._coordinator.send(rank, kind, {}, {"values": values})
         elif kind == MessageKind.KERNELS:
             self._workers.record_numba_status(rank, KernelStatus(*(data[name] for name in KernelStatus._fields)))
         elif kind == MessageKind.USAGE:

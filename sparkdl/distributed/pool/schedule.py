@@ -170,10 +170,8 @@ def plan_copies(held: Mapping[Member, Collection[int]], shards: int) -> list[tup
             neighbors = {other for each in own[frontier.pop()] for other in holders[each]} - linked
             linked |= neighbors
             frontier += neighbors
-        costs = {
-            member: (len(own[member]), member in linked, (member.rank - shard) % len(own))
-            for member in elsewhere or [member for member in own if member not in holders[shard]]
-        }
+        free = elsewhere or [member for member in own if member not in holders[shard]]
+        costs = {member: (len(own[member]), member in linked, (member.rank - shard) % len(own)) for member in free}
         if costs:
             add(shard, min(costs, key=costs.__getitem__))
     for member in own:

@@ -108,9 +108,8 @@ def find_schema_violation(message: Message, schemas: Mapping[str, MessageSchema]
     if message.kind not in schemas:
         return f"unknown message kind {message.kind!r}"
     schema = schemas[message.kind]
-    problem = next(
-        chain(_find_type_errors("", message.data, schema.data), _find_array_errors(message.arrays, schema.arrays)), None
-    )
+    array_errors = _find_array_errors(message.arrays, schema.arrays)
+    problem = next(chain(_find_type_errors("", message.data, schema.data), array_errors), None)
     return problem and f"{message.kind}{problem}"
 
 

@@ -46,9 +46,8 @@ class ShardedOptimizerStep:
         layout = task.model.layout
         self._bounds = compute_shard_boundaries(task.optimizer, layout, comm.size)
         own = slice(self._bounds[comm.rank], self._bounds[comm.rank + 1])
-        self._own = ParameterShard(
-            own, tuple(restrict_segments_to_range(layout, own)), self._compute_global_gradient_norm
-        )
+        segments = tuple(restrict_segments_to_range(layout, own))
+        self._own = ParameterShard(own, segments, self._compute_global_gradient_norm)
         self._sliced = set(run.opt_state) - {"t"}  # t is the step counter
         for name in self._sliced:
             run.opt_state[name] = run.opt_state[name][own].copy()

@@ -57,9 +57,8 @@ class RoundRobinEmbeddingSharding:
     def get_dense_partition(self, rank: int) -> ModelPartition:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
         nothing = EmbeddingWorkingSet.without_rows(self.model, self.tables)
-        return ModelPartition(
-            self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank)
-        )
+        own = self.create_empty_row_selection(rank)
+        return ModelPartition(own.layout, nothing.layout, self._get_parameter_slices(rank))
 
     def _find_owners(self, rows: Array) -> Array:
         """Return the rank that stores each of the rows (n,)."""

@@ -180,10 +180,8 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
         return self._members.ranks.rank == 0
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        return {
-            **self._get_local_state_arrays(),
-            **({} if self._compressed is None else export_compressor_states(self._compressed.compressor_states)),
-        }
+        residuals = {} if self._compressed is None else export_compressor_states(self._compressed.compressor_states)
+        return {**self._get_local_state_arrays(), **residuals}
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
         record = super().collect_epoch_metrics() | {"rounds": self._rounds, "distance": self._distance}

@@ -137,9 +137,8 @@ class DriverAveragingTrainer(DriverSteps):
         with self._state.restrict_to_embedding_rows(working) as state:
             start = np.concatenate([state.shared, *state.slots.values()])
             with loop.time_phase("job"), loop.save_if_failing(), self._backend.share(start) as shared:
-                part = self._aggregate(
-                    functools.partial(_run_round, self._task, shared, plan), start.nbytes, self._pace
-                )
+                job = functools.partial(_run_round, self._task, shared, plan)
+                part = self._aggregate(job, start.nbytes, self._pace)
             job_s = time.perf_counter() - started
             with loop.time_phase("update"):
                 sums = self._apply_round(state, plan.split((working or loop.task.model).layout, part.vec), steps)

@@ -102,9 +102,8 @@ class Solver:
             "evaluations": self._evaluations,
             "converged": int(converged),
         }
-        return StepResult(
-            StepStats(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient))), new.metrics
-        )
+        stats = StepStats(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient)))
+        return StepResult(stats, new.metrics)
 
     def _run_line_search(
         self, origin: _ObjectiveEvaluation, history: CurvatureHistory
@@ -133,16 +132,13 @@ class Solver:
     def _evaluate_objective(self, params: Array) -> _ObjectiveEvaluation:
         layout, part = self.task.model.layout, self.reduce(params)
         sums = StepVector.wrap_array(layout, part.vec)
-        value, gradient = (
-            sums.loss / (sums.sample_weight_sum or 1.0),
-            sums.average_gradient_in_place().astype(params.dtype),
-        )
+        value = sums.loss / (sums.sample_weight_sum or 1.0)
+        gradient = sums.average_gradient_in_place().astype(params.dtype)
         for segment in layout.trainable_segments if self.l2 else ():
             if len(segment.shape) > 1:
                 weights = params[segment.start : segment.stop]
                 value += self.l2 / 2 * deterministic_dot(weights, weights)
                 gradient[segment.start : segment.stop] += self.l2 * weights
         self._evaluations += 1
-        return _ObjectiveEvaluation(
-            params, value, gradient, (sums.loss, sums.sample_weight_sum, sums.num_rows), part.metrics
-        )
+        totals = (sums.loss, sums.sample_weight_sum, sums.num_rows)
+        return _ObjectiveEvaluation(params, value, gradient, totals, part.metrics)

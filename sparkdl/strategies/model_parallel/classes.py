@@ -76,13 +76,8 @@ class VocabParallelCrossEntropy:
         dz[rows[here], at[here]] -= (every[:, 1] * sharp)[here].astype(z.dtype)
         own = sharing.local_row_range
         weight = float((weights * c[labels[own]]).sum())
-        return ShardedLossResult(
-            float(losses[own].sum()),
-            weight,
-            dz,
-            self._count_classes_above_label(z, z_label, labels, total)[own],
-            weights,
-        )
+        ranks = self._count_classes_above_label(z, z_label, labels, total)[own]
+        return ShardedLossResult(float(losses[own].sum()), weight, dz, ranks, weights)
 
     def _count_classes_above_label(self, z: Array, z_label: Array, labels: Array, softmax_denominator: Array) -> Array:
         """Count the classes that score above the true class, breaking ties by class index."""

@@ -32,12 +32,9 @@ def find_balanced_stage_boundaries(
         row = [(math.inf, 0)] * (n + 1)
         for stop in range(stage + 1, n + 1):
             for start in range(stage, stop):
-                time = (
-                    before[stop]
-                    - before[start]
-                    + (transfer_times[start] if stage else 0)
-                    + (transfer_times[stop] if stop < n else 0)
-                )
+                receive = transfer_times[start] if stage else 0
+                send = transfer_times[stop] if stop < n else 0
+                time = before[stop] - before[start] + receive + send
                 slowest = max(best[-1][start][0], time)
                 if slowest < row[stop][0] and fits(stage, start, stop):
                     row[stop] = slowest, start

@@ -66,9 +66,8 @@ class Partitioning:
             children = self._top_level_layers[self._stage_boundaries[at] : self._stage_boundaries[at + 1]]
             splitter = TensorParallelBuilder(tensor_parallel_rank, self.grid.tensor)
             splitter.add_layers(children, self._sharded_layer_names)
-            sliced = (
-                at + 2 == len(self._stage_boundaries) and splitter.is_output_sharded and self._supports_sharded_logits
-            )
+            is_last = at + 2 == len(self._stage_boundaries)
+            sliced = is_last and splitter.is_output_sharded and self._supports_sharded_logits
             if not sliced:
                 splitter.gather_sharded_output("output")
             chunks.append((LayerRange(tuple(splitter.named)), children[0].in_shape))
@@ -157,11 +156,9 @@ class Partitioning:
 
     @cached_property
     def _sharded_layer_names(self) -> frozenset[str]:
-        return (
-            select_layers_to_shard(self._top_level_layers, self.split, self.grid.tensor)
-            if self.grid.tensor > 1
-            else frozenset()
-        )
+        if self.grid.tensor > 1:
+            return select_layers_to_shard(self._top_level_layers, self.split, self.grid.tensor)
+        return frozenset()
 
     @cached_property
     def fits_in_memory(self) -> bool:
@@ -207,15 +204,13 @@ class Partitioning:
         """The stage boundaries as layer indices, or None if the stages exceed the memory limit."""
         if self.cuts:
             bounds = self._resolve_configured_boundaries()
-            return (
-                bounds if all(self._stage_fits_in_memory(s, *pair) for s, pair in enumerate(pairwise(bounds))) else None
-            )
+            fits = all(self._stage_fits_in_memory(s, *pair) for s, pair in enumerate(pairwise(bounds)))
+            return bounds if fits else None
         sizes = [math.prod(child.in_shape) for child in self._top_level_layers] + [0]
         rows = self._batch_rows_per_worker
         loads = [TRAINED * rows * cost.work + UPDATED * cost.parameters for cost in self._layer_costs]
-        return find_balanced_stage_boundaries(
-            loads, [SENT * rows * size for size in sizes], self._num_virtual_stages, self._stage_fits_in_memory
-        )
+        transfers = [SENT * rows * size for size in sizes]
+        return find_balanced_stage_boundaries(loads, transfers, self._num_virtual_stages, self._stage_fits_in_memory)
 
     def _resolve_configured_boundaries(self) -> tuple[int, ...]:
         names = [child.name for child in self._top_level_layers]
@@ -253,9 +248,8 @@ class Partitioning:
 
     def _estimate_stage_bytes(self, stage: int, start: int, stop: int) -> float:
         """Estimate the bytes of weights, gradients, optimizer state and activations of layers start..stop."""
-        return self._memory_estimator.estimate_stage_bytes(
-            start, stop, self._stage_memory_footprints[stage % self.grid.pipeline], self.chunks
-        )
+        footprint = self._stage_memory_footprints[stage % self.grid.pipeline]
+        return self._memory_estimator.estimate_stage_bytes(start, stop, footprint, self.chunks)
 
     @cached_property
     def _memory_estimator(self) -> MemoryEstimator:
@@ -265,18 +259,15 @@ class Partitioning:
         parameters = [cost.parameters / count for cost, count in zip(self._layer_costs, slices, strict=True)]
         summed = [self.remembered * (self.grid.data * self.grid.tensor > count) for count in slices]
         remembered = [own * count for own, count in zip(parameters, summed, strict=True)]
-        return MemoryEstimator(
-            self._top_level_layers, np.dtype(self.task.training.dtype).itemsize, parameters, remembered
-        )
+        itemsize = np.dtype(self.task.training.dtype).itemsize
+        return MemoryEstimator(self._top_level_layers, itemsize, parameters, remembered)
 
     @cached_property
     def _stage_memory_footprints(self) -> Sequence[StageMemoryCounts]:
         """For each pipeline stage, how many parameter-sized vectors and how many samples' activations it stores."""
-        count, stages, per_stage = (
-            self.choose_microbatch_count(self._batch_rows_per_worker),
-            self.grid.pipeline,
-            list[StageMemoryCounts](),
-        )
+        count = self.choose_microbatch_count(self._batch_rows_per_worker)
+        stages = self.grid.pipeline
+        per_stage = []
         flowing, each = max(count, stages) if self.asynchronous else count, -(-self._batch_rows_per_worker // count)
         vectors = count_worker_vectors(self.task)
         for stage in range(stages):

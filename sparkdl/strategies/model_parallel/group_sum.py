@@ -23,10 +23,8 @@ class GroupGradientReducer:
     ) -> None:
         self.ranks, self.reducer = tuple(ranks), create_reducer("auto", context, comm)
         self.segments = [s for s in segments if s.trainable]
-        self._gradient, self._buffers = (
-            _get_covering_slice(self.segments),
-            _get_covering_slice([s for s in segments if not s.trainable]),
-        )
+        self._gradient = _get_covering_slice(self.segments)
+        self._buffers = _get_covering_slice([s for s in segments if not s.trainable])
         self._reductions = ReductionThread(self.reducer.allreduce, self.reducer.transport.interrupt)
         self._buckets: GradientBucketReducer | None = None
 

@@ -258,9 +258,8 @@ class MinibatchForwardBackward:
             task.metrics.update_from_ranks(self.metrics, *result.top_k_metric_inputs)
             self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
             return result.dz
-        mixed = self._stage.microbatches.rows.draw_mixup_coefficients(
-            self._microbatches[pipeline_pass.microbatch].places, self._at[0]
-        )
+        places = self._microbatches[pipeline_pass.microbatch].places
+        mixed = self._stage.microbatches.rows.draw_mixup_coefficients(places, self._at[0])
         objective = task.model.loss if mixed is None else partial(mixed.loss, task.model.loss)
         with ctx.profile_span("loss"):
             loss, weight, dz = objective(z, y, w)

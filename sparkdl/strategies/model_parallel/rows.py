@@ -70,10 +70,8 @@ class TensorParallelExchange:
         """
         own = self.local_row_range
         whole = np.empty((own.stop - own.start, *y.shape[1:-1], width), y.dtype)
-        self._all_to_all(
-            [y[self._get_row_range(t)] for t in range(self._comm.size)],
-            [whole[..., at] for at in self._list_feature_shards(width)],
-        )
+        by_rows = [y[self._get_row_range(t)] for t in range(self._comm.size)]
+        self._all_to_all(by_rows, [whole[..., at] for at in self._list_feature_shards(width)])
         return whole
 
     def reshard_by_feature(self, y: Array) -> Array:
@@ -84,9 +82,8 @@ class TensorParallelExchange:
         slices = self._list_feature_shards(y.shape[-1])
         at = slices[self._comm.rank]
         whole = np.empty((self._ends[-1], *y.shape[1:-1], at.stop - at.start), y.dtype)
-        self._all_to_all(
-            [y[..., each] for each in slices], [whole[self._get_row_range(t)] for t in range(self._comm.size)]
-        )
+        by_rows = [whole[self._get_row_range(t)] for t in range(self._comm.size)]
+        self._all_to_all([y[..., each] for each in slices], by_rows)
         return whole
 
     def _all_to_all(self, send_buffers: Sequence[Array], receive_buffers: Sequence[Array]) -> None:

@@ -17,9 +17,8 @@ class PipelinePass(NamedTuple):
 
 def gpipe(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:
     """Schedule all forward passes, then all backward passes (Huang et al. 2019, arXiv:1811.06965)."""
-    return _list_passes_in_direction("forward", stages, microbatches, chunks) + _list_passes_in_direction(
-        "backward", stages, microbatches, chunks
-    )
+    forward = _list_passes_in_direction("forward", stages, microbatches, chunks)
+    return forward + _list_passes_in_direction("backward", stages, microbatches, chunks)
 
 
 def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:

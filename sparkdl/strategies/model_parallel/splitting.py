@@ -97,9 +97,8 @@ class TensorParallelBuilder:
                 self._add_row_parallel(name, layer)
             elif self._width and _treats_features_independently(layer):
                 self.named.append((name, layer))
-                self._record_parameter_slices(
-                    name, layer.declare_params(in_shape), (..., self._get_local_shard_slice(self._width))
-                )
+                own = self._get_local_shard_slice(self._width)
+                self._record_parameter_slices(name, layer.declare_params(in_shape), (..., own))
             else:
                 self.gather_sharded_output(name)
                 if name not in names:

@@ -189,9 +189,8 @@ class ModelParallel(PeerStrategy):
                 and (partitioning := strategy._partition_model(task, workers)).fits_in_memory
             ):
                 mode = strategy._build_simulated_pipeline(partitioning, workers, rows, partitioning.flops_by_layer)
-                by_step_time.setdefault(
-                    estimate_step_seconds(partitioning, mode), replace(strategy, cuts=partitioning.stage_start_layers)
-                )
+                candidate = replace(strategy, cuts=partitioning.stage_start_layers)
+                by_step_time.setdefault(estimate_step_seconds(partitioning, mode), candidate)
         if not by_step_time:
             raise self._make_memory_error(task, workers, range(least, most + 1))
         return by_step_time[min(by_step_time)]
@@ -238,13 +237,8 @@ class ModelParallel(PeerStrategy):
         assert isinstance(mode, SimulatedPipeline)
         count = partitioning.microbatches_per_update
         loads = partitioning.sum_layer_times_by_stage(layer_seconds) if layer_seconds else ()
-        message_bytes = (
-            partitioning.max_boundary_activation_size
-            * rows_per_worker
-            * self.num_stages
-            / count
-            * np.dtype(task.training.dtype).itemsize
-        )
+        values = partitioning.max_boundary_activation_size * rows_per_worker * self.num_stages / count
+        message_bytes = values * np.dtype(task.training.dtype).itemsize
         return replace(mode, microbatches=count, loads=loads, message_bytes=message_bytes)
 
     def _check_compressor(self, partitioning: Partitioning) -> None:
@@ -260,9 +254,8 @@ class ModelParallel(PeerStrategy):
             )
         itemsize = np.dtype(training.dtype).itemsize
         for stage in map(partitioning.build_stage, range(grid.pipeline)):
-            for part, ranks in zip(
-                stage.replicated_and_sharded_tensors, (grid.data * grid.tensor, grid.data), strict=True
-            ):
+            groups = zip(stage.replicated_and_sharded_tensors, (grid.data * grid.tensor, grid.data), strict=True)
+            for part, ranks in groups:
                 trainable = shift_segment_offsets_to_zero([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
                 if warning := estimate_compression_traffic(self.compressor, size, itemsize, ranks, trainable).warning:

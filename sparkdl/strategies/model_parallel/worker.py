@@ -104,9 +104,8 @@ class ModelParallelTrainer(WorkerSteps):
         busy, self._busy = self._busy, np.zeros_like(self._busy)
         self.allreduce(busy.reshape(-1))
         idle_share = (1 - busy[:, 0] / np.maximum(busy[:, 1], 1e-9)).tolist()
-        record = (
-            super().collect_epoch_metrics() | {"idle_share": idle_share} | self._reduction.collect_traffic_metrics()
-        )
+        record = super().collect_epoch_metrics() | {"idle_share": idle_share}
+        record |= self._reduction.collect_traffic_metrics()
         if len(idle_share) > 1:  # stages have different loads, so none is a straggler
             del record["slowest_rank"]
         return record

@@ -60,9 +60,8 @@ class CrossSiteWeightShard(ShardState):
         before = self.params.copy()
         super().step(mean, buffers, factor * self._share, step)
         self._pending += self.params - before
-        self._send_sparse_update(
-            *pop_significant_updates(self._pending, self.params, self._threshold / math.sqrt(self.epoch))
-        )
+        significant = pop_significant_updates(self._pending, self.params, self._threshold / math.sqrt(self.epoch))
+        self._send_sparse_update(*significant)
         self._apply_remote_updates(self._staleness)
 
     def synchronize(self) -> None:

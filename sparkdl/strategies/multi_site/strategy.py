@@ -102,12 +102,10 @@ class _MultiSiteTrainer(WorkerSteps):
         rank = context.comm.rank
         info = context.task.info
         if context.own:  # resume with this site's optimizer state, which its first rank saved
-            context.restore_rank_state(
-                _prefix_optimizer_state_keys(context.run.opt_state), next(s[0] for s in sites if rank in s)
-            )
-        self._server_group = group = ParameterServerGroup(
-            ParameterServer("bsp", servers=min(map(len, sites))), context, sites
-        )
+            slots = _prefix_optimizer_state_keys(context.run.opt_state)
+            context.restore_rank_state(slots, next(s[0] for s in sites if rank in s))
+        servers = ParameterServer("bsp", servers=min(map(len, sites)))
+        self._server_group = group = ParameterServerGroup(servers, context, sites)
         shard = group.node.shard
         copies = [] if shard is None else [site[group.comm.rank] for site in sites]
         endpoint = GroupMembership(rank, context.comm.size, tuple(peer for peer in copies if peer != rank))

@@ -234,7 +234,6 @@ class ContiguousShardClient(ServerClient):
             return self._factors.encode_for_server(server_index, vec)
         if not divisor:
             return np.empty(0, np.uint8)
-        rng = create_message_rng(
-            self._compressor, self._seed, self._sequence, self.meter.rank + server_index * self.meter.size
-        )
+        stream = self.meter.rank + server_index * self.meter.size
+        rng = create_message_rng(self._compressor, self._seed, self._sequence, stream)
         return self._compressor.encode(vec / divisor if divisor != 1 else vec, self._residuals[server_index], rng)

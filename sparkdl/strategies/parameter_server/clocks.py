@@ -108,9 +108,8 @@ class SynchronousShard(WeightShard):
             if self._pending_update is None:
                 if len(self._pushes_by_step.get(self.version, ())) < self._required_push_count:
                     return
-                self._pending_update = self._aggregate_pushes(
-                    self._pushes_by_step.pop(self.version)[: self._required_push_count]
-                )
+                pushes = self._pushes_by_step.pop(self.version)[: self._required_push_count]
+                self._pending_update = self._aggregate_pushes(pushes)
             if not self._apply_pending_update(self._pending_update):
                 return
 

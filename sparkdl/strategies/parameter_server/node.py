@@ -70,11 +70,8 @@ class ParameterServerSession:
             endpoints.append(GroupMembership(comm.size + comm.rank, size, beside))
         client, *own = self._context.new_group("servers", endpoints)
         ranks = (*group.clients, *servers)
-        return (
-            Subgroup(client, ranks) if group.is_parameter_server_client else client,
-            Subgroup(own[0], ranks) if own else None,
-            len(group.clients),
-        )
+        client = Subgroup(client, ranks) if group.is_parameter_server_client else client
+        return client, Subgroup(own[0], ranks) if own else None, len(group.clients)
 
     @property
     def _servers_must_exchange_norms(self) -> bool:
@@ -91,15 +88,11 @@ class ParameterServerSession:
         self.shard = self._create_shard(self._slices.extract_server_shard(rank))
         if settings.replicate:
             before, after = (first_server_rank + (rank + shift) % m for shift in (-1, 1))
-            self._neighbours = ReplicaNeighbours(
-                before, after, weights.Replica(self._slices.extract_server_shard((rank - 1) % m))
-            )
+            replica = weights.Replica(self._slices.extract_server_shard((rank - 1) % m))
+            self._neighbours = ReplicaNeighbours(before, after, replica)
         others = [first_server_rank + k for k in range(m) if k != rank] if self._servers_must_exchange_norms else []
-        return ServiceThread(
-            self._slices.create_server(rank, first_server_rank, self.shard, self._neighbours, others).serve,
-            comm,
-            "server",
-        )
+        server = self._slices.create_server(rank, first_server_rank, self.shard, self._neighbours, others)
+        return ServiceThread(server.serve, comm, "server")
 
     @property
     def embedding_sharding(self) -> RowWiseSharding | None:

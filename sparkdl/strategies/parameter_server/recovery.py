@@ -55,14 +55,12 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
     for name in run.opt_state:
         pieces = [a[f"slots/{name}"].reshape(-1) for a in arrays if f"slots/{name}" in a]
         if pieces:
-            run.opt_state[name][...] = (pieces[0] if name in WHOLE else np.concatenate(pieces)).reshape(
-                run.opt_state[name].shape
-            )
+            whole = pieces[0] if name in WHOLE else np.concatenate(pieces)
+            run.opt_state[name][...] = whole.reshape(run.opt_state[name].shape)
     for name in survivors.list_array_names():
         if name.startswith((MEMORY, "opt/")):
-            run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(
-                name, 0.0 if name.startswith(MEMORY) else 1.0
-            )
+            lost_scale = 0.0 if name.startswith(MEMORY) else 1.0
+            run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(name, lost_scale)
     return True
 
 

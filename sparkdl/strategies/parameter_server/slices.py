@@ -121,9 +121,8 @@ class ContiguousSharding:
         previous: Any = {} if settings.replicate and settings.quorum else None  # shards may differ by one clock
         held = {} if settings.local else run.opt_state
         slots = {name: np.array(a if name in WHOLE else a[part]) for name, a in held.items()}
-        return ShardState(
-            params, buffers, slots, self._build_update_function(params, slots, self._segments[k]), previous
-        )
+        update = self._build_update_function(params, slots, self._segments[k])
+        return ShardState(params, buffers, slots, update, previous)
 
     def _build_update_function(
         self, params: Array, optimizer_state: dict[str, Array], segments: Sequence[ParameterSegment]

@@ -150,9 +150,8 @@ class EmbeddingClient(ServerClient):
             size = 1 if name in unsharded_names else self._parts[0].whole.num_trainable
             slot = state[name] = np.zeros(size, dtypes[name])  # untouched pages use no memory
             common = np.empty(0 if name in unsharded_names else self._common[0].whole.num_trainable, dtypes[name])
-            for rank, part, (at, numbers) in zip(
-                self._ranks, self._common, self._shards.split_rows_by_rank(rows), strict=True
-            ):
+            pieces = zip(self._ranks, self._common, self._shards.split_rows_by_rank(rows), strict=True)
+            for rank, part, (at, numbers) in pieces:
                 self._request_rows(rank, numbers, number)
                 if name in unsharded_names:
                     self.meter.recv(rank, TAG, slot)

@@ -90,9 +90,8 @@ class _ParameterServerTrainer(WorkerSteps):
             rows = reduce(np.union1d, allgatherv(self.context.comm, own))
             run.mark_rows_changed(None if UNKNOWN in rows[:1] else rows)
             changed = run.changed_rows()
-        return self.node.pull_all_weights(
-            self._pusher.clock, min_server_progress, None if changed is None else changed.rows
-        )
+        changed_rows = None if changed is None else changed.rows
+        return self.node.pull_all_weights(self._pusher.clock, min_server_progress, changed_rows)
 
     def _attach_changed_embedding_rows(self, step: StepResult) -> StepResult:
         """Attach the modified embedding rows to a step result."""
@@ -111,9 +110,8 @@ class BoundedStalenessTrainer(_ParameterServerTrainer):
         self._connect_to_servers(settings, self.group)
 
     def step(self, epoch: int, index: int) -> StepResult:
-        return self._attach_changed_embedding_rows(
-            self._run_training_step(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
-        )
+        result = self._run_training_step(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
+        return self._attach_changed_embedding_rows(result)
 
     def parameters(self) -> Array:
         return self._pull_all_weights(self._pusher.clock)
@@ -137,12 +135,8 @@ class BoundedStalenessTrainer(_ParameterServerTrainer):
             pusher.push_weight_delta()
         count = run.step - at
         pusher.recent += part.metrics  # lets recovery roll back the epoch's metrics
-        return StepResult(
-            sums._replace(rows=self._count_samples_in_steps(index + 1 - count, count)),
-            part.metrics,
-            part.profile,
-            count,
-        )
+        stats = sums._replace(rows=self._count_samples_in_steps(index + 1 - count, count))
+        return StepResult(stats, part.metrics, part.profile, count)
 
     def _pull_weights(self) -> tuple[bool, int]:
         """Pull the weights. Return whether to stop, and how many updates the servers made without this worker."""
@@ -156,9 +150,8 @@ class BoundedStalenessTrainer(_ParameterServerTrainer):
     def _wait_for_worker_progress(self, index: int) -> StepResult:
         """On a server-only rank, wait until the workers complete their next update."""
         context, run, pusher, wait_started = self.context, self.context.run, self._pusher, time.perf_counter()
-        answer, losses = self.node.client.wait_for_progress(
-            pusher.clock, pusher.clock + 1, context.stop_request is not None
-        )
+        is_stopping = context.stop_request is not None
+        answer, losses = self.node.client.wait_for_progress(pusher.clock, pusher.clock + 1, is_stopping)
         context.spent_s["exposed"] += time.perf_counter() - wait_started
         count = 0
         if answer.stop:
@@ -167,12 +160,8 @@ class BoundedStalenessTrainer(_ParameterServerTrainer):
             pusher.clock += 1
             count = self._count_steps_until_push(index)
             run.step += count
-        return StepResult(
-            self.build_step_stats_from_server_totals(losses, self._count_samples_in_steps(index, count)),
-            np.zeros_like(run.epoch_metrics),
-            None,
-            count,
-        )
+        stats = self.build_step_stats_from_server_totals(losses, self._count_samples_in_steps(index, count))
+        return StepResult(stats, np.zeros_like(run.epoch_metrics), None, count)
 
     def _count_steps_until_push(self, index: int) -> int:
         """Count the local training steps until workers next send an update to the parameter servers."""
@@ -214,9 +203,8 @@ class AsyncParameterServerTrainer(_ParameterServerTrainer, AsyncWorkerTrainer):
     def build_idle_step_stats(self) -> StepStats:
         if self.group.trains:
             return super().build_idle_step_stats()
-        return self.build_step_stats_from_server_totals(
-            self.node.client.wait_for_progress(0, 0, stop_request=False)[1], 0
-        )
+        _, losses = self.node.client.wait_for_progress(0, 0, stop_request=False)
+        return self.build_step_stats_from_server_totals(losses, 0)
 
     def parameters(self) -> Array:
         self._pusher.push_weight_delta()
