@@ -51,7 +51,5 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
         master="processes" if config.training.backend == "processes" else "threads",
         on_trial=on_trial,
     )
-    return TuneOutcome(
-        search,
-        None if search.stop_reason == INTERRUPTED else save_and_test_model(config, search.model, test, trained_on=rows),
-    )
+    stopped = search.stop_reason == INTERRUPTED
+    return TuneOutcome(search, None if stopped else save_and_test_model(config, search.model, test, trained_on=rows))

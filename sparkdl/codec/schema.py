@@ -379,9 +379,8 @@ class Schema:
             if (field_path := (*path, name)) in values:
                 arguments[name] = values[field_path]
             else:
-                arguments[name] = self._construct_dataclass(
-                    split_annotated(_resolve_annotations(cast(type, cls))[name])[0], values, field_path, location
-                )
+                field_class = split_annotated(_resolve_annotations(cast(type, cls))[name])[0]
+                arguments[name] = self._construct_dataclass(field_class, values, field_path, location)
         try:
             return cls(**arguments)
         except (TypeError, ValueError) as e:
@@ -405,9 +404,8 @@ def _deserialize_scalar(
     # This rejects NaN, infinity, and an integer too large for a float.
     if scalar_type is float and not abs(value) <= sys.float_info.max:
         raise location.build_value_error("a finite number", value)
-    if (PATH in annotated_metadata and not value) or not all(
-        value in m for m in annotated_metadata if isinstance(m, Interval)
-    ):
+    is_empty_path = PATH in annotated_metadata and not value
+    if is_empty_path or not all(value in m for m in annotated_metadata if isinstance(m, Interval)):
         raise location.build_value_error(describe_type(Annotated[(scalar_type, *annotated_metadata)]), value)
     if PATH in annotated_metadata:
         return resolve_path(value, location.folder)

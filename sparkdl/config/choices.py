@@ -228,11 +228,8 @@ def _parse_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
             raise where.locate_child("name").build_choice_error(NETWORKS, fields["name"])
     builder = find_model_builder(ModelConfig(**fields), where)
     known = [key for key in rest if _accepts_keyword(builder, key)]
-    rest = {
-        key: value
-        for key, value in where.drop_keys_of_replaced_class({**rest, form: table[form]}, form, known).items()
-        if key != form
-    }
+    kept = where.drop_keys_of_replaced_class({**rest, form: table[form]}, form, known).items()
+    rest = {key: value for key, value in kept if key != form}
     return ModelConfig(**fields, args=_convert_network_builder_arguments(builder, rest, where))
 
 
@@ -279,11 +276,9 @@ def _serialize_model_section(model: ModelConfig) -> dict[str, Any]:
 
 def find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
     """Return the function that `model.name` or `model.function` selects."""
-    return (
-        NETWORKS.get(model.name, describe_pretrained)
-        if model.name
-        else import_allowed_function(model.function or "", where.locate_child("function"))
-    )
+    if model.name:
+        return NETWORKS.get(model.name, describe_pretrained)
+    return import_allowed_function(model.function or "", where.locate_child("function"))
 
 
 def allow_model_function_import(model: ModelConfig) -> ConfigLocation:

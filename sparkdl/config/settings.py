@@ -128,11 +128,9 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
         if _get_parent_of_class_selector_key(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
             messages[key] = f"{key} was {_format_value(before)}, is {_format_value(after)}"
     lines = list(messages.values())
-    return (
-        lines
-        if len(lines) <= MAX_DIFFERENCES
-        else [*lines[:MAX_DIFFERENCES], f"and {len(lines) - MAX_DIFFERENCES} more"]
-    )
+    if len(lines) <= MAX_DIFFERENCES:
+        return lines
+    return [*lines[:MAX_DIFFERENCES], f"and {len(lines) - MAX_DIFFERENCES} more"]
 
 
 def _drop_newer_fields(key: str, omitted: list[str], before: list[str], old: Mapping[str, Any]) -> list[str]:

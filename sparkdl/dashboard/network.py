@@ -83,16 +83,8 @@ class _LayerGraphBuilder:
         if isinstance(layer, Residual) and layer.shortcut is None:
             ends += sources
         kind = "add" if isinstance(layer, Residual) else "concat"
-        return (
-            self.add_node(
-                f"{prefix}{kind}",
-                kind,
-                layer.out_shape(shape),
-                ends,
-                0,
-                layer.estimate_cost_excluding_children(shape).work,
-            ),
-        )
+        work = layer.estimate_cost_excluding_children(shape).work
+        return (self.add_node(f"{prefix}{kind}", kind, layer.out_shape(shape), ends, 0, work),)
 
     def _add_graph_layer_nodes(
         self, graph: Graph, shape: Shape, prefix: str, sources: Sequence[int], depth: int

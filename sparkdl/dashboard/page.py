@@ -52,6 +52,5 @@ def _load_template() -> jinja2.Template:
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined)
     environment.policies["json.dumps_kwargs"] = {"allow_nan": False, "separators": (",", ":")}
-    return environment.from_string(
-        read_asset("page.html"), {"style": read_asset("page.css"), "script": script, "digest": digest}
-    )
+    assets = {"style": read_asset("page.css"), "script": script, "digest": digest}
+    return environment.from_string(read_asset("page.html"), assets)

@@ -109,9 +109,8 @@ class DashboardHttpServer:
         query = {name: values[0] for name, values in parse_qs(parsed.query).items()}
         authorized = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
         if not (authorized or (not self.requires_token and self._is_loopback_request(headers))):
-            return "403 Forbidden", _build_text_response(
-                "Missing or invalid token. Use the full URL that the job printed."
-            )
+            refusal = _build_text_response("Missing or invalid token. Use the full URL that the job printed.")
+            return "403 Forbidden", refusal
         try:
             answer = self._find(parsed.path, query)
         except Exception as e:  # keep serving other requests

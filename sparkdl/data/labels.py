@@ -224,9 +224,8 @@ class LabelMap:
         labels, classes = pa.array(raw_labels, pa.string()), pa.array(self.classes, pa.string())
         position = pc.index_in(labels, classes)
         if position.null_count:  # labels from text files are normalized, but those from other sources are not
-            position = pc.coalesce(
-                position, pc.index_in(normalize_string_array(labels), normalize_string_array(classes))
-            )
+            normalized = pc.index_in(normalize_string_array(labels), normalize_string_array(classes))
+            position = pc.coalesce(position, normalized)
         return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
 
     def _encode_numeric_labels(self, raw_labels: Array) -> Array:

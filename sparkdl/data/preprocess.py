@@ -86,9 +86,8 @@ class Preprocess:
         arrays = {"mean": self.mean, "std": self.std}
         shape = None if self.mean is None else list(self.mean.shape)
         padding = {"keeps_padding": True} if self.keeps_padding else {}
-        return {"dtype": self.dtype, "scale": self.scale, "shape": shape, **padding} | {
-            name: None if a is None else a.ravel().tolist() for name, a in arrays.items()
-        }
+        statistics = {name: None if a is None else a.ravel().tolist() for name, a in arrays.items()}
+        return {"dtype": self.dtype, "scale": self.scale, "shape": shape, **padding} | statistics
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Preprocess:

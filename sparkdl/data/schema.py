@@ -163,10 +163,8 @@ def match_training_storage_types(
 
 def _match_training_storage_dtype(validation_field: StorageField, training_field: StorageField) -> StorageField:
     if validation_field.table:
-        return replace(
-            validation_field,
-            table=align_column_types(training_field.table, validation_field.table, "the training data has"),
-        )
+        aligned = align_column_types(training_field.table, validation_field.table, "the training data has")
+        return replace(validation_field, table=aligned)
     same_kind = validation_field.kind == training_field.kind or validation_field.kind not in SCALAR_LABELS
     for name, a, b in zip(
         validation_field.columns, validation_field.column_dtypes, training_field.column_dtypes, strict=True
@@ -253,9 +251,8 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
         "mean": spec.mean,
     }
     if conflicts := [name for name, value in array_options.items() if value]:
-        name, kind = next(
-            ((n, k) for n, k in zip(spec.features, arrow_types, strict=True) if not is_number(k)), ("", None)
-        )
+        non_numeric = ((n, k) for n, k in zip(spec.features, arrow_types, strict=True) if not is_number(k))
+        name, kind = next(non_numeric, ("", None))
         cause = f"column {name!r} has type {kind}" if name else "the features are tabular"
         if name and not _has_targets(spec):  # predicting with a model that was trained on numeric arrays
             raise DataError(f"{cause}, but the model was trained on numbers. Cast it to a numeric type.")

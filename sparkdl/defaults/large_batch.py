@@ -91,9 +91,8 @@ def scale_to_large_batches(
         batch_size = min(max(batch_size, rule.min_batch), rule.max_batch)
     elif batch_size < rule.min_batch:
         return chosen
-    training = set_batch_size(
-        replace(chosen.training, microbatch_size=given.training.microbatch_size), batch_size, info, model
-    )
+    training_base = replace(chosen.training, microbatch_size=given.training.microbatch_size)
+    training = set_batch_size(training_base, batch_size, info, model)
     if batch_size <= rule.max_ema_batch and not is_warm_start and training.ema_decay is None:
         # Early stopping may keep an epoch whose weights are still noisy from the high rate.
         training = replace(training, ema_decay=rule.ema_decay)
@@ -101,9 +100,8 @@ def scale_to_large_batches(
     scale = rule.scale_warm_start if is_warm_start else rule.scale_optimizer
     optimizer = scale(chosen.optimizer, batch_size, model)
     schedule = WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Cosine())
-    return chosen._replace(
-        optimizer=optimizer, schedule=chosen.schedule if rule.keeps_schedule else schedule, training=training
-    )
+    kept_schedule = chosen.schedule if rule.keeps_schedule else schedule
+    return chosen._replace(optimizer=optimizer, schedule=kept_schedule, training=training)
 
 
 def set_batch_size(training: Training, batch_size: int, info: DataInfo, model: Model) -> Training:

@@ -187,9 +187,8 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     if is_warm_start:
         share *= values.warm_start_share
         decay *= values.warm_start_share
-    optimizer = replace(
-        _build_optimizer(model, training, values), lr=_round(share * values.lr), weight_decay=_round(decay)
-    )
+    base = _build_optimizer(model, training, values)
+    optimizer = replace(base, lr=_round(share * values.lr), weight_decay=_round(decay))
     guard = UndoOverfitting(info.valid_rows, limits.error_ratio)
     warm_up = WARM_UP_FRACTION * min(training.epochs, values.max_epochs)  # more may be a limit for early stopping
     selects_epoch = any(isinstance(each, EarlyStopping | BestModel) for each in given.callbacks)

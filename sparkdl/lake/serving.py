@@ -331,9 +331,8 @@ def _try_writing(
 ) -> None:
     """Raise the errors about column types, options and permissions that the writer would raise after the scoring."""
     if table is None:
-        try_writer(
-            empty.write.format("parquet").partitionBy(column).options(**options), empty.sparkSession, out, [column]
-        )
+        writer = empty.write.format("parquet").partitionBy(column).options(**options)
+        try_writer(writer, empty.sparkSession, out, [column])
     else:
         table.check(empty.withColumn(column, _convert_partition_column(empty.schema[column], table)), [column])
 

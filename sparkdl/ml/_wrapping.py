@@ -18,10 +18,8 @@ def wrap_as_stage(model: TrainedModel, params: Mapping[str, Any]) -> NetworkMode
     """Wrap a trained model as a Spark ML model stage with `params`. This implements `TrainedModel.to_stage`."""
     scorer = Scorer(model.model, model.params, model.data)
     kind = NeuralNetworkClassifier if scorer.predicts_probabilities else NeuralNetworkRegressor
-    columns: dict[str, Any] = {
-        "featuresCol": list(model.data.spec.features),
-        "labelCol": model.data.spec.label or "label",
-    }
+    spec = model.data.spec
+    columns: dict[str, Any] = {"featuresCol": list(spec.features), "labelCol": spec.label or "label"}
     return kind(**{**columns, **params}).wrap_model(model, {})
 
 

@@ -81,9 +81,8 @@ class StageWriter(MLWriter):
         extra: dict[str, Any] = {"format_version": FORMAT_VERSION}
         extra |= {} if summary is None else {SUMMARY: {"seconds": summary.seconds, "stopReason": summary.stopReason}}
         extra |= {name: stringify_non_finite(getattr(stage, name)) for name in SEARCH_RESULTS if hasattr(stage, name)}
-        metadata = DefaultParamsWriter._get_metadata_to_save(
-            stage, _get_session_or_context(self.sparkSession), extra, values
-        )
+        context = _get_session_or_context(self.sparkSession)
+        metadata = DefaultParamsWriter._get_metadata_to_save(stage, context, extra, values)
         return contents | {"metadata/part-00000": metadata.encode() + b"\n"}
 
     def _serialize_params(self, is_fitted_model: bool) -> tuple[dict[str, Any], TrainedModel | None]:

@@ -161,9 +161,8 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
         info = self.trained.data
         dataset = convert_frame(dataset, describe_rdd(dataset, self))
         if is_spark_frame(dataset):
-            dataset = rename_inputs_to_training_names(
-                dataset, info, info.evaluation_spec.required_columns, self._map_training_columns_to_current_names()
-            )
+            renamed = self._map_training_columns_to_current_names()
+            dataset = rename_inputs_to_training_names(dataset, info, info.evaluation_spec.required_columns, renamed)
         return to_sparse_form(self.trained).evaluate(dataset)
 
     def predict(self, value: Vector) -> float:

@@ -80,9 +80,8 @@ class SearchProblem:
         Returns:
             Hyperparameter values by key.
         """
-        return self.space.sample_hyperparameters(
-            trial_number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist()
-        )
+        shift = self.create_rng(DRAW).random(len(self.space.distributions)).tolist()
+        return self.space.sample_hyperparameters(trial_number, shift)
 
     def choose_trial_hyperparameters(self, trial_number: int) -> Values:
         """Return a trial's sampled hyperparameters.

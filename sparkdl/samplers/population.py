@@ -58,11 +58,9 @@ class PopulationBased(base._CheckedSampler):
                 return base.Trial(missing[0], problem.sample_hyperparameters(missing[0]), share)
             if missing:
                 previous_round = [result for result in finished if result.trial.share == (step - 1) / self.steps]
-                return (
-                    self._create_next_trial_for_member(problem, missing[0], step, previous_round)
-                    if len(previous_round) == self.members
-                    else None
-                )
+                if len(previous_round) == self.members:
+                    return self._create_next_trial_for_member(problem, missing[0], step, previous_round)
+                return None
         return None
 
     def _create_next_trial_for_member(

@@ -83,9 +83,8 @@ class ArrowFiles:
         top = self._get_file_info(path)
         for info in [top] if top.is_file else self._fs.get_file_info(fs.FileSelector(top.path, recursive=True)):
             if info.is_file:
-                yield files.FileInfo(
-                    info.path.lstrip("/")[len(root) :].lstrip("/"), info.size, (info.mtime_ns or 0) // 10**6
-                )
+                relative = info.path.lstrip("/")[len(root) :].lstrip("/")
+                yield files.FileInfo(relative, info.size, (info.mtime_ns or 0) // 10**6)
 
     def mkdirs(self, path: str) -> None:
         self._require_writable()

@@ -80,9 +80,8 @@ class MlflowRun(Tracker):
         self._queue_metrics({name: value for name, value in logs.items() if name != "epoch"}, run.epoch)
 
     def end(self, run: TrainState) -> None:
-        self._flush_and_end_run(
-            "KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason
-        )
+        status = "KILLED" if run.stop_reason == INTERRUPTED else "FINISHED"
+        self._flush_and_end_run(status, "stop_reason", run.stop_reason)
 
     def on_failure(self, run: TrainState, error: BaseException) -> None:
         self._flush_and_end_run("FAILED", "error", f"{type(error).__name__}: {error}")
@@ -140,9 +139,8 @@ class MlflowRun(Tracker):
         """Start the background thread and open a run, with a timeout because MLflow retries for many minutes."""
         self._background = BackgroundQueue("MLflow")
         try:
-            self.run_id = self._background.submit_and_wait(
-                partial(self._resume_or_create_run, run.settings, self.run_id), START_TIMEOUT_S
-            )
+            start = partial(self._resume_or_create_run, run.settings, self.run_id)
+            self.run_id = self._background.submit_and_wait(start, START_TIMEOUT_S)
         except Exception as e:
             raise build_connection_error(self.uri, e) from e
 
@@ -156,9 +154,8 @@ class MlflowRun(Tracker):
                 return previous_id
         except Exception as e:
             log.warning("Cannot resume MLflow run %s, so starting a new one: %s", previous_id, redact_text(str(e)))
-        new_run = self._client.create_run(
-            ensure_experiment(self._client, self.experiment), run_name=self.name, tags={SOURCE_TAG: "sparkdl"}
-        )
+        experiment_id = ensure_experiment(self._client, self.experiment)
+        new_run = self._client.create_run(experiment_id, run_name=self.name, tags={SOURCE_TAG: "sparkdl"})
         nonempty = {
             _sanitize_key(name): value for name, value in redact(settings).items() if value not in (None, [], {})
         }

@@ -56,12 +56,8 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
             for net, loss, conversion in zip(nets, losses, conversions, strict=True)
         ]
     )
-    combined = nn.Model(
-        nn.Sequential((joined, *_build_member_stacking_layers(len(nets), shape, models))),
-        nn.MemberMean(losses[0]),
-        first.model.in_shape,
-        precision=first.model.precision,
-    )
+    stacked = nn.Sequential((joined, *_build_member_stacking_layers(len(nets), shape, models)))
+    combined = nn.Model(stacked, nn.MemberMean(losses[0]), first.model.in_shape, precision=first.model.precision)
     params = np.empty(combined.layout.size, first.params.dtype)
     views = combined.layout.view_by_name(params)
     for i, (member, model) in enumerate(zip(nets, models, strict=True)):

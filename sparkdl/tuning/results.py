@@ -84,9 +84,8 @@ class SearchResult:
         rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
         lines = [format_table([[name + mark_macro(name) for name in self._column_names], *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
-        lines += (
-            [f"... and {len(self.records) - MAX_SHOWN_TRIALS} more"] if len(self.records) > MAX_SHOWN_TRIALS else []
-        )
+        if len(self.records) > MAX_SHOWN_TRIALS:
+            lines.append(f"... and {len(self.records) - MAX_SHOWN_TRIALS} more")
         lines += [f"{len(failures)} failed; trial {failures[0].trial.number}: {failures[0].error}"] if failures else []
         return "\n".join(lines)
 

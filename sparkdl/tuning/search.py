@@ -414,10 +414,8 @@ def _serialize_trial_weights_and_history(
     """Serialize a trial's weights and history."""
     assert outcome.params is not None
     layout = trial_factory.build_fit_spec(trial.values).model.layout
-    return {
-        WEIGHTS: to_safetensors(layout.view_by_name(outcome.params)),
-        HISTORY: History(outcome.history).to_json().encode(),
-    }
+    weights = to_safetensors(layout.view_by_name(outcome.params))
+    return {WEIGHTS: weights, HISTORY: History(outcome.history).to_json().encode()}
 
 
 def _combine_within_limits(models: Sequence[TrainedModel], limits: SizeLimits) -> TrainedModel:

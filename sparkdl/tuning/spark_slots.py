@@ -73,9 +73,8 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
                 self._running.add(jobs)
             timer.start()
             try:
-                (outcome,) = self._backend.run_tasks(
-                    partial(_run_trial_in_spark_task, shared, parts), 1, "sparkdl: a trial"
-                )
+                trial = partial(_run_trial_in_spark_task, shared, parts)
+                (outcome,) = self._backend.run_tasks(trial, 1, "sparkdl: a trial")
                 return outcome
             except SPARK_ERRORS as e:
                 raise (
@@ -135,9 +134,8 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
 def _run_trial_in_spark_task(broadcast_job: Any, shard_chunks: BroadcastChunks, _: int) -> TrialOutcome:
     """Run one trial inside a Spark task."""
     job, handle = broadcast_job.value
-    outcome: TrialOutcome = job(
-        LocalBackend(), LocalShards((copy_shard_to_local_disk(handle, shard_chunks),), job.task.info, "")
-    )
+    shards = LocalShards((copy_shard_to_local_disk(handle, shard_chunks),), job.task.info, "")
+    outcome: TrialOutcome = job(LocalBackend(), shards)
     exclude_modules_from_gc()
     return outcome
 

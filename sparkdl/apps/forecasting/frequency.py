@@ -250,9 +250,8 @@ def choose_frequency(
         else:
             continue
         is_usual = is_local == ((unit != "microsecond" or step >= DAY) and not is_utc)
-        options.append(
-            ((found.get(step, 0), unit == "month", unit != "weekday", is_usual), Frequency(unit, step, is_local, zone))
-        )
+        preference = (found.get(step, 0), unit == "month", unit != "weekday", is_usual)
+        options.append((preference, Frequency(unit, step, is_local, zone)))
     if not options:
         raise DataError("Forecasting needs a series with at least two different times; got none. Check the columns.")
     (regular, *_), best = max(options, key=lambda option: option[0])

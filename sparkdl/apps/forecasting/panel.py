@@ -234,9 +234,8 @@ class Panel:
             encoding = encodings[name]
             if "values" in encoding:
                 known = pc.utf8_ltrim(pa.array(encoding["values"], pa.string()), " ")
-                index = (
-                    pc.index_in(pc.utf8_ltrim(self.rows[name].cast(pa.string()), " "), known).fill_null(-1).to_numpy()
-                )
+                keys = pc.utf8_ltrim(self.rows[name].cast(pa.string()), " ")
+                index = pc.index_in(keys, known).fill_null(-1).to_numpy()
                 is_null = self.rows[name].is_null().to_numpy()
                 parts.append(np.where(is_null[:, None], np.nan, index[:, None] == np.arange(len(known))))
             else:

@@ -77,9 +77,8 @@ class TimeSeries(HistorySpec):
     def __post_init__(self) -> None:
         for name in ("series", "target", "static", "future"):
             columns = _to_tuple(getattr(self, name))
-            object.__setattr__(
-                self, name, columns[0] if len(columns) == 1 and name in ("series", "target") else columns
-            )
+            stored = columns[0] if len(columns) == 1 and name in ("series", "target") else columns
+            object.__setattr__(self, name, stored)
         object.__setattr__(self, "lost_days", _normalize_days(self.lost_days))
         check_fields(self)
         for name in ("horizon", "season", "window"):

@@ -473,9 +473,8 @@ class Forecasting(HistoryTask[TimeSeries]):
         for windows in self._cut_windows_with_targets(panel, series, origins[series]):
             misses = np.abs(self._compute_forecasts(net, {}, panel, windows)["prediction"] - windows.actual)
             total = np.nanmean(misses, axis=1) / errors[windows.series]
-            yield pa.table(
-                {self.source.group: names.take(windows.series), "total": total, "weight": np.ones(len(total))}
-            )
+            totals = {self.source.group: names.take(windows.series), "total": total, "weight": np.ones(len(total))}
+            yield pa.table(totals)
 
     def describe(self, net: Network, data: Frame) -> dict[str, Any]:
         rows = self.reshape(data)

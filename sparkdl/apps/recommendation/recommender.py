@@ -189,9 +189,8 @@ class Recommender:
             future = whole.select((whole.ages == 0) & (past.lengths[whole.owners] > 0))
         future = future.keep_liked()
         users = np.flatnonzero(future.lengths)
-        for known, wanted in zip(
-            split_users(past.take_users(users)), split_users(future.take_users(users)), strict=True
-        ):
+        histories = zip(split_users(past.take_users(users)), split_users(future.take_users(users)), strict=True)
+        for known, wanted in histories:
             baseline = measure_lists(self.rank_by_popularity(known), wanted, self.k)
             values = measure_lists(self.rank(known), wanted, self.k)
             values |= {BASELINE_PREFIX + name: value for name, value in baseline.items()}

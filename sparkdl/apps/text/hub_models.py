@@ -102,9 +102,8 @@ def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedMode
     old = model.data
     if features == old.spec.features:
         return replace(model, data=replace(old, detected={}))
-    spec = replace(
-        old.spec, features=tuple(features), columns=dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
-    )
+    kinds = dict.fromkeys(features, old.spec.columns[old.spec.features[0]])
+    spec = replace(old.spec, features=tuple(features), columns=kinds)
     info = _describe_columns(spec, old.target_shape, old.labels)
     keeps_network = model.model.constants or not old.encoders[old.spec.features[0]].head
     if keeps_network and len(features) == len(old.spec.features):

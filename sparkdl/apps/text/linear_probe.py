@@ -43,9 +43,8 @@ def fit_linear_probe(loss: Loss, x: Array, y: Array, sample_weight: Array, num_o
         if not held_loss < best_loss:
             break
         best, best_loss, best_penalty = candidate, held_loss, penalty
-    solution = _minimize_with_lbfgs(
-        partial(_compute_loss_and_gradient, loss, x, y, sample_weight, best_penalty), best
-    ).reshape(-1, num_outputs)
+    objective = partial(_compute_loss_and_gradient, loss, x, y, sample_weight, best_penalty)
+    solution = _minimize_with_lbfgs(objective, best).reshape(-1, num_outputs)
     W = solution[:-1] / scale[:, None]
     return W, solution[-1] - mean @ W
 
@@ -75,9 +74,8 @@ def _minimize_with_lbfgs(objective: Objective, params: Array) -> Array:
 
     for _ in range(ITERATIONS):
         direction = history.compute_direction(gradient)
-        point = search_strong_wolfe(
-            evaluate_step_size, LineSearchTrial(0.0, value, deterministic_dot(gradient, direction)), LINE_EVALUATIONS
-        )
+        origin = LineSearchTrial(0.0, value, deterministic_dot(gradient, direction))
+        point = search_strong_wolfe(evaluate_step_size, origin, LINE_EVALUATIONS)
         if not value - point.value > TOLERANCE * abs(value):
             break
         history.append(point.step * direction, gradients[point.step] - gradient)

@@ -121,10 +121,8 @@ class ClusterLog:
             return code
         status = self._read_pod_status(namespace, name)
         # The log is still there if the pod is not, or if the submitter may not read it.
-        ended = {
-            container: {"exitCode": int(number), "reason": reason}
-            for container, number, reason in ENDED_CONTAINER.findall(self._final_statuses)
-        }
+        matches = ENDED_CONTAINER.findall(self._final_statuses)
+        ended = {container: {"exitCode": int(number), "reason": reason} for container, number, reason in matches}
         for container in status.get("containerStatuses") or []:
             if terminated := container.get("state", {}).get("terminated"):
                 ended[container["name"]] = terminated

@@ -96,11 +96,9 @@ def _try_start_spark_session(master: str | None) -> SparkSession | CheckResult:
     thread = threading.Thread(target=start_or_record_failure, name="sparkdl-start", daemon=True)
     thread.start()
     thread.join(START_TIMEOUT_S)
-    return (
-        outcome[0]
-        if outcome
-        else _describe_spark_failure(TimeoutError(f"did not start within {START_TIMEOUT_S:.0f} s"), master)
-    )
+    if outcome:
+        return outcome[0]
+    return _describe_spark_failure(TimeoutError(f"did not start within {START_TIMEOUT_S:.0f} s"), master)
 
 
 def _describe_spark_failure(error: Exception, master: str | None) -> CheckResult:
@@ -115,12 +113,8 @@ def _check_java() -> CheckResult | None:
     home = os.environ.get("JAVA_HOME")
     remedy = f"install Java {MIN_JAVA} and set JAVA_HOME"
     try:
-        process = subprocess.run(
-            ["java" if home is None else f"{home}/bin/java", "-version"],
-            capture_output=True,
-            text=True,
-            timeout=START_TIMEOUT_S,
-        )
+        java = "java" if home is None else f"{home}/bin/java"
+        process = subprocess.run([java, "-version"], capture_output=True, text=True, timeout=START_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as e:
         return CheckResult("Java", "error", str(e), remedy)
     version = re.search(r'version "(?:1\.)?(\d+)', process.stderr)

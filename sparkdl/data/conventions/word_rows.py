@@ -20,9 +20,8 @@ MIN_SENTENCE_WORDS = 1.5  # on average
 def are_words(values: Collection[object]) -> bool:
     """Return whether nearly all values are single-word strings, and fewer than half of these are numbers."""
     words = [value for value in values if isinstance(value, str) and len(value.split()) == 1]
-    return len(words) > MOST_WORDS * len(values) and 2 * sum(bool(NUMBER.fullmatch(word)) for word in words) < len(
-        words
-    )
+    has_many_words = len(words) > MOST_WORDS * len(values)
+    return has_many_words and 2 * sum(bool(NUMBER.fullmatch(word)) for word in words) < len(words)
 
 
 def list_sentence_names(names: Iterable[object]) -> list[str]:

@@ -90,9 +90,8 @@ def _normalize_column_name(name: str) -> str:
 
 def _find_offset_after_lines(block: bytes, num_lines: int) -> int:
     """Return the byte offset after the given number of lines."""
-    return max(
-        (end.end() for _, end in zip(range(num_lines), re.finditer(rb"\r\n?|\n", block), strict=False)), default=0
-    )
+    line_ends = (end.end() for _, end in zip(range(num_lines), re.finditer(rb"\r\n?|\n", block), strict=False))
+    return max(line_ends, default=0)
 
 
 def _parse_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row]:

@@ -502,9 +502,8 @@ def _open_columnar_files(
     # Thousands of files usually share a few schemas. Comparing them as objects would ignore their metadata.
     examples = {schema.serialize().to_pybytes(): path for path, schema in reversed(schemas.items())}
     distinct = {path: schemas[path] for path in sorted(examples.values(), key=list(schemas).index)}
-    names = list(
-        dict.fromkeys(unify_spellings([*(schema.names for schema in distinct.values()), list(partitions)]).values())
-    )
+    spellings = unify_spellings([*(schema.names for schema in distinct.values()), list(partitions)]).values()
+    names = list(dict.fromkeys(spellings))
     positions = {name.lower(): i for i, name in enumerate(names)}
     wanted = sorted(dict.fromkeys(names if columns is None else columns), key=lambda n: positions.get(n.lower(), -1))
     fields = _merge_fields(distinct, [name for name in wanted if name not in partitions], columns is not None)
@@ -611,9 +610,8 @@ def list_data_files(path: str, declared_format: str | None) -> list[DataFile]:
             return [DataFile(name, filesystem, root, {})]
         entries = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
     entries = [entry for entry in entries if entry.size or not EMPTY_MARKER.fullmatch(entry.base_name)]
-    relative = sorted(
-        (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
-    )
+    split_paths = ((entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file)
+    relative = sorted(split_paths)
     listed = [
         DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]), None, "/".join(parts))
         for parts, full_path in relative

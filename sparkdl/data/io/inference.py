@@ -218,9 +218,8 @@ class TypeInference:
             choice = next(iter(candidates))
             rival = next((other for other in candidates if (choice, other) in profiles[name].ambiguous), None)
             if rival is not None and choice not in self._date_patterns:
-                supported = evidence.intersection(candidates) or (candidates.keys() - {PLAIN}) & set(
-                    known_formats.values()
-                )
+                seen = evidence.intersection(candidates)
+                supported = seen or (candidates.keys() - {PLAIN}) & set(known_formats.values())
                 if known_formats.get(name) in candidates.keys() - {PLAIN}:
                     choice = known_formats[name]
                 elif len(supported) == 1:

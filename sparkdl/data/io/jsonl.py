@@ -65,9 +65,8 @@ class JsonParser:
                 yield from table.to_batches()
             else:
                 lines = enumerate(block.splitlines())
-                yield from self._rows_to_arrow_batches(
-                    [row for i, line in lines for row in self._parse_json_rows(line, i)]
-                )
+                parsed = [row for i, line in lines for row in self._parse_json_rows(line, i)]
+                yield from self._rows_to_arrow_batches(parsed)
             self._state.line += count_lines(block)
 
     def _unwrap_rows(self, document: dict[str, Any], is_one_row: bool) -> list[dict[str, Any]]:

@@ -120,9 +120,8 @@ class CsvJsonReader:
         if scoring:  # keys are only copied to the output, so they keep their leading zeros
             roles = {name: role for name, role in roles.items() if role != "unused"}
         was_text = [name for name, each in self._known_formats.items() if each == TEXT]
-        roles |= dict.fromkeys(
-            [*text_columns, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text"
-        )
+        as_text = [*text_columns, *(name for name in was_text if roles.get(name) in ("any", "code"))]
+        roles |= dict.fromkeys(as_text, "text")
         answers = () if spec is None or get_label_kind(spec).choose_role(spec) != "verbatim" else spec.label_columns
         self.text_columns = tuple(name for name, role in roles.items() if role == "text" or name in answers)
         self._expected = tuple(dict.fromkeys((*roles, *(columns or ()), *expected_columns)))
@@ -212,9 +211,8 @@ class CsvJsonReader:
         detected = {"format": self.format, "sep": sep, "columns": formats}
         originals = [name for name, column in types.items() if self._needs_original(name, column, profiles[name])]
         types |= {ORIGINAL + name: ColumnType(pa.string()) for name in originals}
-        return TextFileDataset(
-            self, layouts, types, SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
-        )
+        saved = SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
+        return TextFileDataset(self, layouts, types, saved)
 
     def parse(
         self, blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState, at_start: bool
@@ -431,9 +429,8 @@ class TextFileDataset:
         Columns that are absent from this part of the file are omitted.
         """
         layout, state = self.layouts[split.path], TextParserState(split.path)
-        for batch in self.reader.parse(
-            decode_to_utf8_blocks(split.chunks, layout, state), layout, state, split.at_start
-        ):
+        batches = self.reader.parse(decode_to_utf8_blocks(split.chunks, layout, state), layout, state, split.at_start)
+        for batch in batches:
             present = set(batch.schema.names)
             columns = {n: self.reader.inference.cast_column(n, batch[n], self.types[n]) for n in names if n in present}
             for name in names:

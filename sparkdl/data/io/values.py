@@ -115,9 +115,8 @@ def normalize_number_or_date_strings(texts: pa.Array, value_format: str) -> pa.A
         regex = rf"^[+-]?((\d+|[1-9]\d?\d?({marks}\d{{3}})+)([{point}]\d*)?|[{point}]\d+)([eE][+-]?\d+)?$|^-?inf$"
         numbers = pc.replace_substring(pc.replace_substring_regex(texts, marks, ""), point, ".")
         return pc.if_else(pc.match_substring_regex(texts, regex), numbers, None)
-    regexes = [date + _CLOCK for date in _DATE_REGEXES.get(value_format, ())] or [
-        str(date_pattern_to_regex(value_format))
-    ]
+    with_clock = [date + _CLOCK for date in _DATE_REGEXES.get(value_format, ())]
+    regexes = with_clock or [str(date_pattern_to_regex(value_format))]
     times = pa.nulls(len(texts), pa.string())
     for regex in regexes:
         fields = pc.extract_regex(texts, f"(?i)^{regex}$")

@@ -61,9 +61,8 @@ class Numbers(LabelKind):
         name = batch.storage.name
         rows = batch.rows
         if batch.storage.kind == "list" and spec._label_length is not None:
-            rows = pa.record_batch(
-                {name: _pad_lists(get_decoded_column(rows, name), spec._label_length, LABEL_PADDING)}
-            )
+            padded = _pad_lists(get_decoded_column(rows, name), spec._label_length, LABEL_PADDING)
+            rows = pa.record_batch({name: padded})
         if batch.storage.kind in ("list", "vector", "scalars"):
             y, batch.storage = read_columns_as_matrix(batch.storage, rows, batch.problems)
             _check_domain(batch, y)

@@ -43,9 +43,8 @@ class TagSets(LabelKind):
     def read(self, batch: LabelBatch) -> pa.Array:
         spec = batch.spec
         options: dict[str, Any] = {"missing": spec.missing, "separators": list_separators(spec)}
-        return to_fixed_binary(
-            encode_multi_hot_labels(batch.rows, spec.label_name, spec.tags, batch.problems, **options)
-        )
+        multi_hot = encode_multi_hot_labels(batch.rows, spec.label_name, spec.tags, batch.problems, **options)
+        return to_fixed_binary(multi_hot)
 
     def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:
         return reuse_multilabel_classes(spec, trained)

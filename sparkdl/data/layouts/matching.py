@@ -347,10 +347,8 @@ def summarize_files(paths: Iterable[str], shown: int = 6) -> str:
     for path in paths:
         extension = posixpath.splitext(path)[1].lower()
         groups[path[: path.find("/") + 1], extension].append(path)
-    parts = [
-        each[0] if len(each) == 1 else f"{len(each)} files such as {each[0]}"
-        for each in sorted(groups.values(), key=len, reverse=True)
-    ]
+    largest_first = sorted(groups.values(), key=len, reverse=True)
+    parts = [each[0] if len(each) == 1 else f"{len(each)} files such as {each[0]}" for each in largest_first]
     return ", ".join(parts[:shown]) + (", ..." if len(parts) > shown else "")
 
 

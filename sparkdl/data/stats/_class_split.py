@@ -26,9 +26,8 @@ def choose_moved_rows(spec: DataSpec, extents: Mapping[Any, ClassExtent], train_
     if spec.key or spec.tags:
         # Without a key, duplicates can put a tag in validation although its lowest hash is not.
         needy = extents.values() if spec.key else [*unvalidated, *(e for e in extents.values() if e.low in moved)]
-        return _move_groups_to_validation(
-            extents.values(), sorted(needy), int(spec.random_valid_fraction * 2.0**64), moved
-        )
+        threshold = int(spec.random_valid_fraction * 2.0**64)
+        return _move_groups_to_validation(extents.values(), sorted(needy), threshold, moved)
     return moved | {extent.low for extent in unvalidated if extent.rows > 1}
 
 

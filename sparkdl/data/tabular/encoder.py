@@ -257,9 +257,8 @@ class TableEncoder:
         """
         attached = x.dtype.hasobject
         records = (x["record"].copy() if attached else x).view(self._structured_row_dtype)
-        values = split_row_bytes_by_column(
-            self.columns, records, x["payload"] if attached else np.full(len(x), b"", object)
-        )
+        payloads = x["payload"] if attached else np.full(len(x), b"", object)
+        values = split_row_bytes_by_column(self.columns, records, payloads)
         return np.concatenate([f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)], axis=1)
 
     @cached_property

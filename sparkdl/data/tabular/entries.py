@@ -22,9 +22,8 @@ def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, invalid_rows: InvalidR
     columns: dict[str, pa.Array] = {}
     for name, entries in spec.entries.items():
         kind = get_logical_type(batch.schema.field(name).type)
-        field = StorageField(
-            (name,), "vector" if is_ml_vector_type(kind) else "list", "float64", (len(entries),), keep=True
-        )
+        layout = "vector" if is_ml_vector_type(kind) else "list"
+        field = StorageField((name,), layout, "float64", (len(entries),), keep=True)
         problems = InvalidRowCollector(batch.num_rows)
         x, _ = read_columns_as_matrix(field, batch, problems)
         for (_, reason), problem in problems.found.items():

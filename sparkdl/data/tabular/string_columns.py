@@ -135,9 +135,8 @@ def _describe_forms(texts: pa.Array, unit: str) -> Iterator[Finding]:
     elif unit not in ("", LEVELS) and not is_currency(unit) and find_bare_numbers(texts).true_count:
         yield ("mixed",)  # as "500" beside "500K"
     for key, regex in CLOCKS.items() if unit in ("h", "s") else ():
-        yield from (
-            (key, first) for first in pc.extract_regex(texts, regex).flatten()[0].drop_null().unique().to_pylist()
-        )
+        firsts = pc.extract_regex(texts, regex).flatten()[0].drop_null().unique().to_pylist()
+        yield from ((key, first) for first in firsts)
 
 
 def _try_formats(texts: pa.Array, names: Sequence[str]) -> Iterator[Finding]:

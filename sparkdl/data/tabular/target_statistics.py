@@ -149,9 +149,8 @@ class TargetStatistics:
         table = self._table
         cells = compute_cells(keys, self.groups)
         runs = table.runs.take(table.cells.find(cells & ~cell_sums.FOLD_MASK))
-        at = (runs >> cell_sums.FOLDS) + _FOLD_OFFSETS.take(
-            (runs & (1 << cell_sums.FOLDS) - 1) | (cells & cell_sums.FOLD_MASK) << cell_sums.FOLDS
-        )
+        fold_keys = (runs & (1 << cell_sums.FOLDS) - 1) | (cells & cell_sums.FOLD_MASK) << cell_sums.FOLDS
+        at = (runs >> cell_sums.FOLDS) + _FOLD_OFFSETS.take(fold_keys)
         values: Array = table.values.take(at.T, axis=0)
         return values.reshape(keys.shape[1], self.input_spec.width - self._key_width)
 
@@ -186,9 +185,8 @@ class TargetStatistics:
                 group = self.groups[number]
                 (cells,) = compute_cells(keys, [group])
                 rows = np.flatnonzero(find_known(keys, group, cells) & (terms[:, 0] > 0))
-                own.append(
-                    cell_sums.CellSums((cells | number << cell_sums.GROUP_SHIFT).take(rows), terms.take(rows, axis=0))
-                )
+                grouped = (cells | number << cell_sums.GROUP_SHIFT).take(rows)
+                own.append(cell_sums.CellSums(grouped, terms.take(rows, axis=0)))
                 # Adding sorts the totals again, so it waits for several times as many new cells.
                 if sum(len(part.cells) for part in own) >= max(CHUNK_CELLS, 3 * len(own[0].cells)):
                     own[:] = [empty.add(*own)]

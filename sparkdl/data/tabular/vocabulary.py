@@ -241,9 +241,8 @@ class Vocabulary:
     def _sorted_hashes_and_indices(self) -> tuple[Array, Array]:
         """The hashes in ascending order, starting with the 0 of a missing value, and the embedding index of each."""
         # Older models stored their categories without Unicode normalization.
-        codes = hash_categories(
-            normalize_string_array(self.values) if pa.types.is_string(self.values.type) else self.values
-        )
+        values = normalize_string_array(self.values) if pa.types.is_string(self.values.type) else self.values
+        codes = hash_categories(values)
         order = np.argsort(codes, kind="stable")
         return np.append(np.uint64(0), codes[order]), np.append(MISSING, order + FIRST)
 

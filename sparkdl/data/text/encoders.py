@@ -206,9 +206,8 @@ def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
     The model's own parameters hold the current weights of these encoders.
     """
     tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
-    return _attach_pretrained_encoders(
-        info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}
-    )
+    encoders = {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}
+    return _attach_pretrained_encoders(info, encoders)
 
 
 def drop_unread_weights(packing: RowStorageSpec) -> RowStorageSpec:

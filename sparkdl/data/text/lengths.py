@@ -42,9 +42,8 @@ class RowLengths(NamedTuple):
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> RowLengths:
         """Rebuild a `RowLengths` from the output of `to_json`."""
-        return cls(
-            {int(tokens): int(rows) for tokens, rows in data["rows_by_tokens"].items()}, float(data["row_bytes"])
-        )
+        rows_by_tokens = {int(tokens): int(rows) for tokens, rows in data["rows_by_tokens"].items()}
+        return cls(rows_by_tokens, float(data["row_bytes"]))
 
 
 def count_tokens(columns: Sequence[TableColumn], records: Array) -> Array:

@@ -113,9 +113,8 @@ class Augmenter:
             if self.info.spec.crop_area:
                 images, _, own = _crop_originals(PayloadDecoder(kind.crop_view, None, True), stored, present, own)
             else:
-                images = np.array(list(map(kind.unpack_payload, stored)), np.uint8).reshape(
-                    -1, *kind.get_encoder().in_shape
-                )
+                pixels = [kind.unpack_payload(payload) for payload in stored]
+                images = np.array(pixels, np.uint8).reshape(-1, *kind.get_encoder().in_shape)
             for row, image in zip(present, apply_steps(images, own), strict=True):
                 columns[i][row] = image.tobytes()
         return attach_variable_length_bytes(records, join_payloads(records, columns))

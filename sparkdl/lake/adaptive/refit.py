@@ -88,10 +88,8 @@ class LastRefit:
         if "optimizer.name" not in settings or settings["optimizer.name"].source != networks.SOURCE.name:
             return facts
         augment = settings["training.augment"]
-        recipe = {
-            "weight_decay": settings["optimizer.weight_decay"].value,
-            "augment": augment.value if augment.source == networks.SOURCE.name else [],
-        }
+        augmentations = augment.value if augment.source == networks.SOURCE.name else []
+        recipe = {"weight_decay": settings["optimizer.weight_decay"].value, "augment": augmentations}
         return replace(facts, recipe=recipe)
 
     def postpone(self) -> LastRefit:

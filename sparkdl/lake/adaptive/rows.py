@@ -87,12 +87,8 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
     is_local = size_bytes <= MAX_LOCAL_BYTES and _can_collect(config, model, train, sum(sizes.values()), work)
     if is_local:
         frames = collect_together(frames)
-    sample_rows = min(
-        MAX_SAMPLE_ROWS,
-        MAX_SAMPLE_WORK / max(work, 1),
-        MAX_LOCAL_BYTES * sum(sizes.values()) / max(size_bytes, 1),
-        model._scorer.max_rows_per_chunk,
-    )
+    rows_in_memory = MAX_LOCAL_BYTES * sum(sizes.values()) / max(size_bytes, 1)
+    sample_rows = min(MAX_SAMPLE_ROWS, MAX_SAMPLE_WORK / max(work, 1), rows_in_memory, model._scorer.max_rows_per_chunk)
     older = frames[2] if len(frames) > 2 else None
     return RunRows(frames[0], frames[1], older, sizes, fresh, sample_rows, config.evaluation.holdout_fraction, is_local)
 

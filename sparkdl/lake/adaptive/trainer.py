@@ -165,11 +165,8 @@ class AdaptiveTrainer:
             return self._refit(selection, state, misfit)
         rows = self._open(selection, self.start)
         new = sample_partitions(rows.train, dict.fromkeys(rows.fresh, 1.0))
-        state = replace(
-            state,
-            scores=self._score_mixtures(selection, state, rows),
-            categories=state.categories.add(self.start.data, new, len(selection.window.changes.new)),
-        )
+        categories = state.categories.add(self.start.data, new, len(selection.window.changes.new))
+        state = replace(state, scores=self._score_mixtures(selection, state, rows), categories=categories)
         read_history = partial(selection.read_history, self._lake) if selection.rewritten else None
         counted = update_target_statistics(self.start.data, rows.train, selection.window, read_history)
         has_new_class = self._examine(selection, self.start).has_new_class

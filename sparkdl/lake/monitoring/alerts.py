@@ -183,9 +183,8 @@ class _Assessment:
         usual = [e.measurement.columns[name] for e in self._select_usual(("input", name), lambda m: name in m.columns)]
         expected = self.facts.expected_shares[name]
         missing = [(each.missing, each.rows) for each in usual]
-        if _is_emptied(own, [expected["missing"], *(each.missing for each in usual)], checks.nulls.warn) or (
-            _exceeds_share(own.missing, own.rows, expected["missing"], missing, checks.nulls.warn)
-        ):
+        is_emptied = _is_emptied(own, [expected["missing"], *(each.missing for each in usual)], checks.nulls.warn)
+        if is_emptied or (_exceeds_share(own.missing, own.rows, expected["missing"], missing, checks.nulls.warn)):
             return "missing", f"{name} is missing in {own.missing:.1%} of the rows, up from {expected['missing']:.1%}."
         if (factor := _find_rescaling(own, usual)) is not None:
             return (

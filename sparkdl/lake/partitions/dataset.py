@@ -257,9 +257,8 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             fresh = self._read(manifest, window.fresh)
             rest = self._read_partitions(manifest, others)
         require_columns_exactly_once(self._columns, fresh.columns)
-        sampled = self._build_replay_sample_filter(rest, manifest) | (
-            self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
-        )
+        older_holdout = self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
+        sampled = self._build_replay_sample_filter(rest, manifest) | older_holdout
         rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
         fresh = self._cleanup.enter_context(cache_rows(fresh))
         rest = self._cleanup.enter_context(cache_rows(rest))
@@ -271,9 +270,8 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         label = spec.label if isinstance(spec.label, str) else None
         profile = profile_rows(df, self._lake.partition, kinds, spec.missing, label=label, contents=contents)
         profile.labels = {normalize_partition_value(v, self._lake.type): own for v, own in profile.labels.items()}
-        profile.rows = Counter(
-            {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}
-        )
+        counts = {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}
+        profile.rows = Counter(counts)
         return profile
 
     def _read(self, manifest: Manifest, values: Collection[str], columns: Collection[str] | None = None) -> DataFrame:

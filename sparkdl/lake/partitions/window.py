@@ -100,9 +100,8 @@ def plan_training_window(
     changes = PartitionChanges(*(_drop(values, skipped) for values in manifest.diff(parent_manifest)))
     known = () if parent_manifest is None else parent_manifest.partition_values
     if known and config.first:  # partitions before the first version's window are not late arrivals
-        changes = changes._replace(
-            new=tuple(v for v in changes.new if manifest.to_sort_key(v) >= manifest.to_sort_key(known[0]))
-        )
+        new = tuple(v for v in changes.new if manifest.to_sort_key(v) >= manifest.to_sort_key(known[0]))
+        changes = changes._replace(new=new)
     changes = changes._replace(
         new=select_labeled(manifest, changes.new, manifest.until, label_delay),
         changed=select_labeled(manifest, changes.changed, manifest.until, label_delay),

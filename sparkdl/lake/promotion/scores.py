@@ -47,9 +47,8 @@ def compute_metric_sums_for_models(
     """
     evaluator = replace(_create_evaluator(models, metric), slices=tuple(slices), contrasts=_contrasts)
     if baseline is not None:
-        evaluator = replace(
-            evaluator, baseline=baseline, metric_sets=(*evaluator.metric_sets, evaluator.metric_sets[0])
-        )
+        metric_sets = (*evaluator.metric_sets, evaluator.metric_sets[0])
+        evaluator = replace(evaluator, baseline=baseline, metric_sets=metric_sets)
     tables = [evaluator.task.make_examples(table, evaluator.specs[0]) for table in tables]
     with attribute_invalid_rows(evaluator.specs[0]):
         totals = evaluator.evaluate_tables(tables)

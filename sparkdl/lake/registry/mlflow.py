@@ -43,9 +43,8 @@ def sync_champion_alias(registry: Registry, uri: str) -> str | None:
     digest = hashlib.sha256(registry.files.read_bytes(posixpath.join(version.model_path, "model.json"))).hexdigest()
     tags = {VERSION_TAG: version.name, DIGEST_TAG: digest}
     ensure_registered_model(client, registry.name)
-    number = _find_model_version_by_tags(client, registry.name, tags) or _upload_version(
-        client, registry.name, version, tags
-    )
+    existing = _find_model_version_by_tags(client, registry.name, tags)
+    number = existing or _upload_version(client, registry.name, version, tags)
     client.set_registered_model_alias(registry.name, ALIAS, number)
     return number
 

@@ -166,9 +166,8 @@ class RegistryReader:
             elif record := self._read_log_record(name):
                 entries[name] = _parse_log_entry(record)
         if update_index and entries != index:
-            self.files.write_bytes(
-                path, encode_checksummed_json({"format_version": FORMAT_VERSION, "promotions": entries})
-            )
+            content = encode_checksummed_json({"format_version": FORMAT_VERSION, "promotions": entries})
+            self.files.write_bytes(path, content)
         return list(entries.values())
 
     def _read_stored_status(self) -> tuple[RegistryStatus, bool]:

@@ -89,9 +89,8 @@ class HealthCheck:
             title = many if len(unfinished) > 1 else f"The last run {UNFINISHED[last['decision']]}"
             details = [f"{last['as_of']}: {last.get('reason', '')}"]
             will_resume = len(unfinished) == 1 and last["decision"] == "interrupted"
-            yield Finding(
-                "warn" if will_resume else "bad", title, details, "Fix the cause, and repeat the run:", RETRAIN
-            )
+            severity = "warn" if will_resume else "bad"
+            yield Finding(severity, title, details, "Fix the cause, and repeat the run:", RETRAIN)
         idle = {record["as_of"] for record in takewhile(has_found_no_data, reversed(self.records))}
         if len(idle) > MAX_IDLE_RUNS:
             advice = "Check the job that writes the lake, and repeat the run:"

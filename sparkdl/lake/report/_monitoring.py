@@ -75,9 +75,8 @@ def _list_input_bars(observations: Sequence[Observation]) -> list[ChartPoint]:
     for i, each in enumerate(observations):
         if each["drift"]:
             name, value = max(each["drift"].items(), key=lambda item: item[1])
-            bars.append(
-                ChartPoint(i, value, _choose_style(each, INPUT_KINDS), f"{each['partition']}: {name} {value:.2f}")
-            )
+            style = _choose_style(each, INPUT_KINDS)
+            bars.append(ChartPoint(i, value, style, f"{each['partition']}: {name} {value:.2f}"))
     return bars
 
 

@@ -56,9 +56,8 @@ class OptimizerState(Callback):
             if name in self._before:
                 state_vector[...] = self._before[name]
             else:
-                _copy_saved_optimizer_state(
-                    self._layout, state_vector, select_and_strip_prefix(f"{name}/", self._before)
-                )
+                saved = select_and_strip_prefix(f"{name}/", self._before)
+                _copy_saved_optimizer_state(self._layout, state_vector, saved)
 
     def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""

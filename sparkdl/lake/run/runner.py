@@ -198,9 +198,8 @@ class RetrainRun:
         """
         if self.force:
             return None
-        done = [
-            record for record in find_run_records_for_cutoff(self.registry, self.as_of) if record["decision"] in FINAL
-        ]
+        records = find_run_records_for_cutoff(self.registry, self.as_of)
+        done = [record for record in records if record["decision"] in FINAL]
         if done:
             current = self._status.production
             serving = None if current is None else current.name
@@ -334,9 +333,8 @@ class RetrainRun:
         def write_version_files(folder: str) -> None:
             trained.write(self.registry.files, folder)
             for name, value in ((MANIFEST, manifest.to_json()), (STATISTICS, report.statistics)):
-                self.registry.files.write_bytes(
-                    posixpath.join(folder, name), encode_checksummed_json(stringify_non_finite(value))
-                )
+                content = encode_checksummed_json(stringify_non_finite(value))
+                self.registry.files.write_bytes(posixpath.join(folder, name), content)
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         metadata = self._build_version_metadata(champion, parent_version, verdict)

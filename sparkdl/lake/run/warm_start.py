@@ -195,9 +195,8 @@ def has_architecture_changed(config: Config, parent_version: Version) -> bool:
     before = complete_stored_config(parent_version.about["config"])
     now = to_stored_form(config)
     sections = ("model", *HISTORY_TASKS)
-    return any(before["data"].get(key) != now["data"].get(key) for key in SHAPE_KEYS) or any(
-        before.get(section) != now.get(section) for section in sections
-    )
+    has_other_shape = any(before["data"].get(key) != now["data"].get(key) for key in SHAPE_KEYS)
+    return has_other_shape or any(before.get(section) != now.get(section) for section in sections)
 
 
 def has_effort_changed(config: Config, parent_version: Version) -> bool:
@@ -243,9 +242,8 @@ def _iter_legacy_names(identity: str) -> Iterator[str]:
     """Yield the names that sparkdl 0.7.0, which stored no identity, may have given to this run's folder."""
     *data, settings = json.loads(identity)
     for table in (settings["data"], *settings["data"].get("columns", {}).values()):
-        for key in [
-            key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default
-        ]:
+        unset = [key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default]
+        for key in unset:
             del table[key]
     yield _hash_identity(json.dumps([*data, settings], sort_keys=True))
     if settings["omitted"].get("loss", {}).pop("group_size", None):  # which text pairs did not list as omitted

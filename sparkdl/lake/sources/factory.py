@@ -53,9 +53,8 @@ def open_source(
     """
     base: LakeSource | None = None
     if lake.format in SNAPSHOTS:
-        table = add_session_settings(
-            spark, TableSource(lake.format, _resolve_path(spark, lake), lake.table, lake.options)
-        )
+        source = TableSource(lake.format, _resolve_path(spark, lake), lake.table, lake.options)
+        table = add_session_settings(spark, source)
         base = SnapshotSource(spark, lake, partial(SNAPSHOTS[lake.format], lake, source=table))
     elif lake.path is not None and lake.sql:
         base = FileSource(spark, lake)

@@ -81,9 +81,8 @@ class FileSource:
         assert manifest.until is not None
         files = self._list_files()
         if files and all(self._lake.partition in folders for folders, _ in files):
-            return self._read_files(
-                [file for members in self._group_by_partition(manifest.until).values() for file in members]
-            )
+            listed = [file for members in self._group_by_partition(manifest.until).values() for file in members]
+            return self._read_files(listed)
         return self._read_files([file for _, file in files])
 
     def open_files(

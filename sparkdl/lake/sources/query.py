@@ -147,9 +147,8 @@ class QuerySource:
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         df = self._select_rows_with_cache(manifest)
         self._unverified |= {p.value: p for p in manifest.partitions if p.value in values}
-        return df.withColumn(self._lake.partition, self._cast_partition_column(df)).where(
-            expressions.build_partition_filter(self._lake.partition, values, manifest.type)
-        )
+        is_selected = expressions.build_partition_filter(self._lake.partition, values, manifest.type)
+        return df.withColumn(self._lake.partition, self._cast_partition_column(df)).where(is_selected)
 
     def read_all(self, manifest: Manifest) -> DataFrame:
         return self._select_rows_in_range(manifest)

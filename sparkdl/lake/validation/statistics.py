@@ -266,10 +266,8 @@ def classify_columns(
     numbers = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Number)}
     formatted = {name for name, kind in numbers.items() if kind.format or kind.unit or kind.decimal == ","}
     for name in sample.keys() - set(spec.text):
-        if is_formatted(name, sample[name], spec.missing) or choose_unit(name, sample[name], spec.missing) not in (
-            "",
-            LEVELS,
-        ):
+        has_format = is_formatted(name, sample[name], spec.missing)
+        if has_format or choose_unit(name, sample[name], spec.missing) not in ("", LEVELS):
             formatted.add(name)
     if target == "values" and not has_tags and types.get(spec.label_name) == "string":
         labels = sample_strings(df, [spec.label_name])[spec.label_name]

@@ -151,9 +151,8 @@ class PaddedTensor(VariableLengthKind):
         problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
         column = TableColumn(name, self._element, "number")
         elements, _, _, lengths = base.read_list_elements(self._element.read, column, values, missing, problems)
-        cells = [
-            part.tobytes() for part in np.split(elements.astype(self._element.stored_dtype), lengths.cumsum()[:-1])
-        ]
+        rows = np.split(elements.astype(self._element.stored_dtype), lengths.cumsum()[:-1])
+        cells = [part.tobytes() for part in rows]
         return Payloads(cells, cells)
 
     def find_missing(self, stored: Array) -> Array:
