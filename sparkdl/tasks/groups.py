@@ -149,7 +149,7 @@ def get_schema(data: Frame) -> pa.Schema:
     """Return the Arrow schema of the rows that a group function receives. Spark uses the session's time zone."""
     if not is_spark(data):
         return data.schema
-    from sparkdl.data.spark.materialize import to_arrow_field
+    from sparkdl.data.spark.columns import to_arrow_field
 
     zone = data.sparkSession.conf.get("spark.sql.session.timeZone")
     return pa.schema([to_arrow_field(field, zone) for field in data.schema])

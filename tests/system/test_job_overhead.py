@@ -9,6 +9,8 @@ import pytest
 
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
+from sparkdl.data import DataSpec
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.shuffle import shuffle_batches
 
 pytestmark = pytest.mark.versions
@@ -37,3 +39,14 @@ def test_a_shuffle_of_one_source_occupies_every_slot(spark):
     shuffled = shuffle_batches(spark.sparkContext, [lambda: iter([batch])], 2, "part")
     assert shuffled.map(lambda row: row["text"].to_pylist()).glom().collect() == [[["b"]], [["a"], ["c"]]]
     assert b"(2) PairwiseRDD" in shuffled.toDebugString()
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_one_python_worker_writes_a_shard(spark, shards):
+    """Each further worker in a task would import the package again, and stay in the executor's memory."""
+    df = spark.range(100).selectExpr("rand(1) as x", "id % 2 as y")
+    with write_shards(df, DataSpec(["x"], "y"), shards) as written:
+        last_stage = written.kept.rdd.toDebugString().decode().partition("+-")[0]
+        assert last_stage.count("PythonRDD[") == 1
+        assert "SQLExecutionRDD" in last_stage
+        assert written.info.train_rows == 100

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from contextlib import contextmanager
+from datetime import datetime
 
 import numpy as np
 import pyarrow as pa
@@ -73,7 +75,6 @@ def test_tasks_read_what_spark_would_give_them(spark, path):
 def test_only_plain_scans_are_read_by_tasks(spark, path, tmp_path):
     df = spark.read.parquet(path)
     pq.write_to_dataset(table(), tmp_path / "folders", partition_cols=["part"])
-    pq.write_table(table().append_column("when", pa.array([0] * 900, pa.timestamp("us"))), tmp_path / "times.parquet")
     df.write.orc(str(tmp_path / "orc"))
     cases = {
         "filter": df.filter("whole > 3"),
@@ -92,9 +93,6 @@ def test_only_plain_scans_are_read_by_tasks(spark, path, tmp_path):
     }
     assert [name for name, case in cases.items() if plan_pyarrow_parquet_read(case, case.columns) is not None] == []
     assert plan_pyarrow_parquet_read(df, NAMES) is not None
-    times = spark.read.parquet(str(tmp_path / "times.parquet"))
-    assert plan_pyarrow_parquet_read(times, ["when"]) is None
-    assert plan_pyarrow_parquet_read(times, NAMES) is not None
     df.cache()
     try:
         assert plan_pyarrow_parquet_read(df, NAMES) is None
@@ -133,6 +131,72 @@ def test_tasks_read_array_columns_like_spark(spark, tmp_path, writer):
     assert partitions(plan_pyarrow_parquet_read(df, df.columns)) == partitions(prepare_arrow_transfer(df, df.columns))
 
 
+MOMENTS = [datetime(1000, 3, 1, 1, 2, 3), datetime(1899, 5, 6), datetime(2024, 3, 31, 1, 30, 0, 123000), None]
+LITERAL_TIMES = {f"spark.sql.parquet.{key}": value for key, value in spark_scan.LITERAL_TIMES.items()}
+
+
+@contextmanager
+def configure(spark, settings):
+    old = {key: spark.conf.get(key) for key in settings}
+    try:
+        for key, value in settings.items():
+            spark.conf.set(key, value)
+        yield
+    finally:
+        for key, value in old.items():
+            spark.conf.set(key, value)
+
+
+def write_times(spark, folder, settings=None):
+    """Write dates and times with PyArrow, and with these settings also with Spark. Return the last file's frame."""
+    kinds = {"day": pa.date32(), "naive": pa.timestamp("us"), "zoned": pa.timestamp("ms", "Asia/Tokyo")}
+    pq.write_table(
+        pa.table({name: pa.array(MOMENTS).cast(kind, safe=False) for name, kind in kinds.items()}), folder / "a"
+    )
+    if settings is None:
+        return spark.read.parquet(str(folder / "a"))
+    with configure(spark, {f"spark.sql.parquet.{key}": value for key, value in settings.items()}):
+        spark.read.parquet(str(folder / "a")).write.parquet(str(folder / "b"))
+    return spark.read.parquet(str(folder / "b"))
+
+
+@pytest.mark.parametrize("stored", [None, "INT96", "TIMESTAMP_MILLIS"])
+def test_tasks_read_dates_and_times_like_spark(spark, tmp_path, stored):
+    modes = {"datetimeRebaseModeInWrite": "corrected", "int96RebaseModeInWrite": "corrected"}
+
+    def describe(given):
+        df, read = given
+
+        def task(batches):
+            for batch in read(batches):
+                columns = [
+                    f"{each.type} {each.view(f'int{each.type.bit_width}').to_pylist()}" for each in batch.columns
+                ]
+                yield pa.record_batch({"column": columns})
+
+        return df.mapInArrow(task, "column string").collect()
+
+    with configure(spark, LITERAL_TIMES | {"spark.sql.session.timeZone": "Europe/Berlin"}):
+        df = write_times(spark, tmp_path, stored and modes | {"outputTimestampType": stored})
+        ours = describe(plan_pyarrow_parquet_read(df, df.columns))
+        assert len(ours) == 3
+        assert ours == describe(prepare_arrow_transfer(df, df.columns))
+
+
+def test_spark_reads_the_times_that_it_converts(spark, tmp_path):
+    with configure(spark, LITERAL_TIMES):
+        legacy = write_times(
+            spark, tmp_path, {"datetimeRebaseModeInWrite": "legacy", "int96RebaseModeInWrite": "legacy"}
+        )
+        assert plan_pyarrow_parquet_read(legacy, ["day"]) is None
+        with_option = spark.read.option("datetimeRebaseMode", "LEGACY").parquet(str(tmp_path / "a"))
+        assert plan_pyarrow_parquet_read(with_option, ["day"]) is None
+        df = spark.read.parquet(str(tmp_path / "a"))
+        assert plan_pyarrow_parquet_read(df, ["day"]) is not None
+        with configure(spark, {"spark.sql.parquet.datetimeRebaseModeInRead": "legacy"}):
+            assert plan_pyarrow_parquet_read(df, ["day"]) is None
+
+
 def test_run_length_encoded_arrays_are_read_in_bounded_batches(tmp_path):
     pq.write_table(pa.table({"x": list(np.zeros((100, 50_000), np.float32))}), tmp_path / "zeros")
     assert max(batch.nbytes for batch in read_parquet_batches(str(tmp_path / "zeros"), ["x"])) <= BATCH_BYTES
@@ -143,7 +207,7 @@ def test_shards_do_not_depend_on_who_reads_the_files(spark, path):
     filtered, results = direct.filter("part >= 0"), []
     for train, valid in ((direct, direct), (direct, filtered), (filtered, filtered)):
         with write_shards(train, DataSpec(("whole", "text"), "part"), 2, valid_df=valid) as shards:
-            assert (b"PairwiseRDD" in shards.kept.rdd.toDebugString()) == (valid is direct)
+            assert (b"FileScanRDD" not in shards.kept.rdd.toDebugString()) == (valid is direct)
             shards.rebuild()
             results.append(([(h.train.checksum, h.valid.checksum) for h in shards.handles], shards.info.to_json()))
     assert results[0] == results[1] == results[2]

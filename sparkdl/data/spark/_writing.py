@@ -42,12 +42,11 @@ from sparkdl.data.spark.handles import (
 )
 from sparkdl.data.spark.parallelism import distribute_rows, distribute_scan
 from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, try_build_pyarrow_scan
-from sparkdl.data.spark.shuffle import repartition_batches, shuffle_batches
+from sparkdl.data.spark.shuffle import repartition_batches, shuffle_batches, shuffle_frames
 from sparkdl.data.spark.statistics import split_into_pieces
 from sparkdl.errors import TrainingError
-from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, retry_failed_rollbacks
+from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import is_connect_session
-from sparkdl.spark.session import fail_if_no_executors
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -109,9 +108,11 @@ class ShardJobs:
                 read: TableReader = scan.read
             else:
                 source, read = distribute_rows(table.df, table.packing.spec)
-            packed.append(source.mapInArrow(self._bind_encoder(i, read, placement), BLOCKS))
-        blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
-        return blocks if is_connect_session(spark) else _pin_shuffle(blocks)
+            packed.append((source, self._bind_encoder(i, read, placement)))
+        if not is_connect_session(spark):
+            return shuffle_frames(packed, len(placement.parts), "part")
+        blocks = reduce(DataFrame.unionAll, (source.mapInArrow(encode, BLOCKS) for source, encode in packed))
+        return repartition_by_id(blocks, len(placement.parts), "part")
 
     def shuffle_blocks(
         self, blocks: DataFrame | RDD[pa.RecordBatch], placement: Placement
@@ -164,14 +165,6 @@ def resolve_scratch_folder(folder: str) -> str:
 def _plan_direct_read(table: InputTable) -> PyArrowParquetScan | ParquetRowRanges | None:
     scan = try_build_pyarrow_scan(table.df, table.packing.spec.required_columns)
     return None if scan is None else distribute_scan(table.df, table.packing.spec, scan)
-
-
-def _pin_shuffle(df: DataFrame) -> DataFrame:
-    """Return `df` backed by its RDD, so that all later queries read the same shuffle files instead of repeating it."""
-    spark = df.sparkSession
-    frame: Any = df._jdf
-    with fail_if_no_executors(spark.sparkContext):  # adaptive execution runs the shuffle here
-        return DataFrame(spark._jsparkSession.createDataFrame(retry_failed_rollbacks(frame.rdd), frame.schema()), spark)
 
 
 def _get_partition_index() -> int:

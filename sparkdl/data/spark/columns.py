@@ -13,13 +13,16 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import BooleanType, DataType, NumericType
+from pyspark.sql.types import BooleanType, DataType, NumericType, StructField, StructType
 
 from sparkdl._typing import Array
 from sparkdl.data.names import resolve_names
+from sparkdl.errors import DataError
 from sparkdl.spark_settings import read_setting
+from sparkdl.versions import to_arrow_schema
 
 EPOCH = "TIMESTAMP_NTZ'1970-01-01 00:00:00'"
 Groups = tuple[tuple[int, ...], ...]  # for each bundle, the indices of its original columns
@@ -79,6 +82,20 @@ def select_columns_as_arrays(df: DataFrame, names: Sequence[str]) -> tuple[DataF
     groups = _group_by_numeric_type(df, names)
     quoted = [[quote_name(names[index]) for index in group] for group in groups]
     return select_numbered(df, [group[0] if len(group) == 1 else F.array(*group) for group in quoted]), groups
+
+
+def to_arrow_field(field: StructField, zone: str) -> pa.Field:
+    """Return the Arrow field that tasks receive for a column, in a session with the time zone `zone`."""
+    try:
+        converted = to_arrow_schema(StructType([field])).field(0)
+    except PySparkException:
+        raise DataError(
+            f"column {field.name!r} has type {field.dataType.simpleString()}, which Spark cannot convert to Arrow. "
+            "Cast it to a number or a string."
+        ) from None
+    if pa.types.is_timestamp(converted.type) and converted.type.tz is not None:
+        return converted.with_type(pa.timestamp("us", zone))
+    return converted
 
 
 def prepare_arrow_transfer(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:

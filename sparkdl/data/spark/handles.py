@@ -12,6 +12,7 @@ import itertools
 import json
 import logging
 import os
+import pickle
 import sys
 import threading
 import time
@@ -22,11 +23,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
 from pyspark import Accumulator, AccumulatorParam, StorageLevel
+from pyspark.serializers import CPickleSerializer
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import LongType, StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
+from sparkdl.data.spark.shuffle import pair_up, read_values
 from sparkdl.data.spark.snapshots import checkpoint_locally
 from sparkdl.data.spark.statistics import NODES, create_tree_node, get_direct_limit, merge_in_tree, split_into_pieces
 from sparkdl.data.stats.dataset import DatasetStats
@@ -54,6 +57,7 @@ HANDLES = StructType(
     [StructField("handle", StringType()), StructField("stats", StringType()), StructField("size", LongType())]
 )
 NOWHERE = ShardHandle(0, ShardFileInfo("", 0, 0, 0), ShardFileInfo("", 0, 0, 0), "")
+HANDLE_KEY = 1 << 32  # Py4J passes a smaller number as an Integer, which the JVM cannot compare with a Long
 SWEPT = 1 << 14  # more rows than any cluster has cores
 WRITE_ATTEMPTS = 3
 CLEANUP = "delete the data shards"
@@ -107,31 +111,21 @@ class ShardLocationRdd:
         if isinstance(written, DataFrame):
             with fail_if_no_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
                 written = written.rdd.mapPartitions(_shard_handles_from_rows)
-        self._written = written
         self._lock = threading.Lock()
         self._writers: dict[ShardHandle, str | None] = {}  # the executor of each known copy that is not yet deleted
         self._stats = written.context.accumulator(dict[int, str](), _StatisticsByShard())
-        # Caching the statistics takes a second Python worker per task. A single shard rarely needs that.
-        self._cache(keeps_statistics=written.getNumPartitions() > 1)
-
-    def _cache(self, keeps_statistics: bool) -> None:
-        """Define the cached RDDs. Both partitions of a shard are cached by the same task."""
-        written = self._written
-        self._with_statistics: RDD[ShardHandle] | None = None
-        if keeps_statistics:
-            self._with_statistics = written.flatMap(_split_statistics).persist(StorageLevel.DISK_ONLY)
-            written = self._with_statistics.mapPartitions(_join_statistics)
+        # Both RDDs of a shard are cached by the same task. The JVM derives the second, which saves a Python worker.
         report = partial(_send_statistics_to_driver, self._stats, written.getNumPartitions())
-        self.rdd = written.map(report).persist(StorageLevel.MEMORY_AND_DISK)
+        self._with_statistics = written.flatMap(report)
+        pairs = pair_up(self._with_statistics)
+        self._with_statistics.persist(StorageLevel.DISK_ONLY)
+        self._pieces = read_values(pairs, written.context, CPickleSerializer())
+        self.rdd = read_values(pairs.filterByRange(HANDLE_KEY, HANDLE_KEY), written.context, CPickleSerializer())
+        self.rdd.persist(StorageLevel.MEMORY_AND_DISK)
 
     def write(self) -> tuple[ShardHandle, ...]:
         for _ in range(WRITE_ATTEMPTS):
             handles, stats = self.collect(), self._stats.value
-            if self._with_statistics is None and "" in stats.values():
-                self._delete_replaced_copies(())
-                self.unpersist()
-                self._cache(keeps_statistics=True)
-                return self.write()
             if len(stats) == len(handles):
                 handles = tuple(handle._replace(stats=stats.pop(handle.part)) for handle in handles)
                 return _add_withheld_statistics(handles, self._merge_statistics)
@@ -143,8 +137,7 @@ class ShardLocationRdd:
         )
 
     def _merge_statistics(self, parts: list[int]) -> str:
-        assert self._with_statistics is not None
-        leaves = self._with_statistics.mapPartitions(_join_statistics).flatMap(partial(_create_leaves, set(parts)))
+        leaves = self._pieces.mapPartitions(_join_statistics).flatMap(partial(_create_leaves, set(parts)))
         with fail_if_no_executors(self.rdd.context):
             return merge_in_tree(leaves, max(parts) + 1, _merge_dataset_statistics)
 
@@ -206,23 +199,21 @@ class ShardLocationRdd:
 
     def evict(self, parts: Sequence[int]) -> None:
         try:
-            for rdd in filter(None, (self._with_statistics, self.rdd)):
+            for rdd in (self._with_statistics, self.rdd):
                 evict_partitions(rdd, parts)
         except Exception:  # internal APIs, which a vendor's Spark may change
             self.invalidate_cache()
 
     def invalidate_cache(self) -> None:
-        if self._with_statistics is not None:
-            self._with_statistics.unpersist(blocking=True)
-            self._with_statistics.persist(StorageLevel.DISK_ONLY)
+        self._with_statistics.unpersist(blocking=True)
+        self._with_statistics.persist(StorageLevel.DISK_ONLY)
         self.rdd.unpersist(blocking=True)
         self.rdd.persist(StorageLevel.MEMORY_AND_DISK)
 
     def unpersist(self) -> None:
         self._stats.value.clear()  # rewritten shards report again, and PySpark never frees an accumulator
         self.rdd.unpersist()
-        if self._with_statistics is not None:
-            self._with_statistics.unpersist()
+        self._with_statistics.unpersist()
 
 
 class ShardLocationDataFrame:
@@ -393,15 +384,17 @@ def _create_leaves_from_arrow(parts: set[int], batches: Iterator[pa.RecordBatch]
         yield from _create_leaves(parts, handle)
 
 
-def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], shards: int, handle: ShardHandle) -> ShardHandle:
-    """Add a shard's column statistics to the accumulator if they are small, and return the handle without them."""
-    stats.add({handle.part: handle.stats if len(handle.stats) <= get_direct_limit(handle.part, shards) else ""})
+def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], shards: int, handle: ShardHandle) -> Iterator[bytes]:
+    """Add a shard's column statistics to the accumulator if they are small, and yield keys and values for `pair_up`.
+
+    The first value is the handle without statistics. Large statistics follow, in pieces.
+    """
+    is_small = len(handle.stats) <= get_direct_limit(handle.part, shards)
+    stats.add({handle.part: handle.stats if is_small else ""})
     exclude_modules_from_gc()
-    return handle._replace(stats="")
-
-
-def _split_statistics(handle: ShardHandle) -> list[ShardHandle]:
-    return [handle._replace(stats=piece) for piece in split_into_pieces(handle.stats)]
+    for number, piece in enumerate(["", *([] if is_small else split_into_pieces(handle.stats))]):
+        yield (HANDLE_KEY + number).to_bytes(8, "big")
+        yield pickle.dumps(handle._replace(stats=piece))
 
 
 def _join_statistics(pieces: Iterable[ShardHandle]) -> Iterator[ShardHandle]:

@@ -20,9 +20,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
-from pyspark.sql.types import StructField, StructType
 
 from sparkdl._security import read_security
 from sparkdl._stopping import shield_from_stop
@@ -39,6 +37,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.spark._disks import list_scratch_folders
 from sparkdl.data.spark._writing import InputTable, ShardJobs, resolve_scratch_folder
+from sparkdl.data.spark.columns import to_arrow_field
 from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.handles import WRITE_ATTEMPTS, CachedShardLocations, exclude_modules_from_gc
 from sparkdl.data.spark.parquet_scan import is_direct_read_error
@@ -46,11 +45,10 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.stats.receipt import MixedAttemptsError
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
-from sparkdl.errors import DataError, TrainingError
+from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
 from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.encryption import generate_key
-from sparkdl.versions import to_arrow_schema
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -244,19 +242,6 @@ def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
     return resolve_column_storage(
         spec, pa.schema([to_arrow_field(df.schema[name], zone) for name in spec.required_columns])
     )
-
-
-def to_arrow_field(field: StructField, zone: str) -> pa.Field:
-    try:
-        converted = to_arrow_schema(StructType([field])).field(0)
-    except PySparkException:
-        raise DataError(
-            f"column {field.name!r} has type {field.dataType.simpleString()}, which Spark cannot convert to Arrow. "
-            "Cast it to a number or a string."
-        ) from None
-    if pa.types.is_timestamp(converted.type) and converted.type.tz is not None:  # tasks receive the session time zone
-        return converted.with_type(pa.timestamp("us", zone))
-    return converted
 
 
 def _regroup(

@@ -21,21 +21,27 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.types import ArrayType, BinaryType, BooleanType, DataType, NumericType, StringType, StructType
+from pyspark.sql import types as T
 
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import find_row_group_midpoint, read_parquet_batches
-from sparkdl.data.spark.columns import TableReader, quote_name
+from sparkdl.data.spark.columns import TableReader, quote_name, to_arrow_field
 from sparkdl.data.stats.invalid_rows import PARTITION_ROWS, POSITION
 from sparkdl.errors import SparkdlError
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
-from sparkdl.versions import to_arrow_schema
 
 PLANS = "org.apache.spark.sql.execution."
 PASS_THROUGH_NODES = {PLANS + name for name in ("WholeStageCodegenExec", "ColumnarToRowExec", "InputAdapter")}
 SCAN, PARQUET = PLANS + "FileSourceScanExec", PLANS + "datasources.parquet.ParquetFileFormat"
-PORTABLE_TYPES = NumericType | BooleanType | StringType | BinaryType  # read identically by Spark and Arrow
+PORTABLE_TYPES = T.NumericType | T.BooleanType | T.StringType | T.BinaryType  # read identically by Spark and Arrow
+TIME_TYPES = T.DateType | T.TimestampType | T.TimestampNTZType  # likewise, unless Spark converts their calendar or zone
+# The values of Spark's settings with which it takes another program's times as they are stored.
+LITERAL_TIMES = {
+    "datetimeRebaseModeInRead": "corrected",
+    "int96RebaseModeInRead": "corrected",
+    "int96TimestampConversion": "false",
+}
 # For many small files, querying the plan costs about as much as the fast path saves.
 MANY_FILES = 100
 SMALL_FILE_BYTES = 1 << 20
@@ -158,9 +164,15 @@ def try_build_pyarrow_scan(df: DataFrame, names: Sequence[str]) -> PyArrowParque
         return None
     if not partitions:
         return None
-    schema = to_arrow_schema(wanted.schema)
-    schema = pa.schema([schema.field(name) for name in names])
-    if not all(_file_matches_schema(path, schema) for path in {path for path, *_ in chain(*partitions)}):
+    settings = df.sparkSession.conf
+    zone = str(settings.get("spark.sql.session.timeZone"))
+    schema = pa.schema([to_arrow_field(wanted.schema[name], zone) for name in names])
+    converts_times = any(map(pa.types.is_temporal, schema.types)) and (
+        "rebase" in scan.relation().options().toString().lower()
+        or any(settings.get(f"spark.sql.parquet.{key}").lower() != value for key, value in LITERAL_TIMES.items())
+    )
+    paths = {path for path, *_ in chain(*partitions)}
+    if converts_times or not all(_file_matches_schema(path, schema) for path in paths):
         return None
     return PyArrowParquetScan(partitions, schema)
 
@@ -174,10 +186,11 @@ def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
         return None
     if not plan.dataFilters().isEmpty():
         return None
-    read = StructType.fromJson(json.loads(plan.requiredSchema().json()))
+    read = T.StructType.fromJson(json.loads(plan.requiredSchema().json()))
     same = [(f.name, f.dataType) for f in read] == [(f.name, f.dataType) for f in df.schema]
-    known = all(_reads_same_in_spark_and_pyarrow(f.dataType) and "parquet.field.id" not in f.metadata for f in read)
-    return plan if same and known else None  # excludes partition columns, case mismatches and timestamps
+    known = all(isinstance(f.dataType, TIME_TYPES) or _reads_same_in_spark_and_pyarrow(f.dataType) for f in read)
+    has_ids = any("parquet.field.id" in f.metadata for f in read)
+    return plan if same and known and not has_ids else None  # excludes partition columns and case mismatches
 
 
 def _list_byte_ranges_per_partition(scan: Any) -> list[list[Extent]] | None:
@@ -207,18 +220,26 @@ def _file_matches_schema(path: str, schema: pa.Schema) -> bool:
         kinds = [get_logical_type(file_schema.field(name).type) for name in schema.names]
     except (OSError, KeyError, pa.ArrowException):
         return False
+    if any(map(pa.types.is_temporal, kinds)) and _has_legacy_calendar(pq.read_metadata(path).metadata or {}):
+        return False
     return all(map(_is_same_type, kinds, schema.types))
 
 
+def _has_legacy_calendar(metadata: dict[bytes, bytes]) -> bool:
+    """Return whether a file's metadata says that Spark has written its old dates in the Julian calendar."""
+    is_marked = any(key.startswith(b"org.apache.spark.legacy") for key in metadata)
+    return is_marked or metadata.get(b"org.apache.spark.version", b"").startswith((b"1.", b"2.", b"3.0."))
+
+
 def _is_same_type(stored: pa.DataType, wanted: pa.DataType) -> bool:
-    """Compare two Arrow types, ignoring offset widths, fixed list sizes and the nullability of list elements."""
+    """Compare two Arrow types, apart from offset widths, time units and zones, and the sizes and nulls of lists."""
     if is_list(stored) and is_list(wanted):
         return _is_same_type(stored.value_type, wanted.value_type)
-    return bool(stored == wanted) or (is_text(stored) and is_text(wanted))
+    return bool(stored == wanted) or any(test(stored) and test(wanted) for test in (is_text, pa.types.is_timestamp))
 
 
-def _reads_same_in_spark_and_pyarrow(spark_type: DataType) -> bool:
+def _reads_same_in_spark_and_pyarrow(spark_type: T.DataType) -> bool:
     """Return whether Spark and PyArrow read the same values from a Parquet column of this type."""
-    if isinstance(spark_type, ArrayType):
+    if isinstance(spark_type, T.ArrayType):
         return _reads_same_in_spark_and_pyarrow(spark_type.elementType)
     return isinstance(spark_type, PORTABLE_TYPES)

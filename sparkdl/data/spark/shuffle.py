@@ -1,21 +1,27 @@
-"""An RDD shuffle of Arrow batches, for jobs whose input does not come from Spark SQL.
+"""Shuffles of Arrow batches whose result is an RDD.
 
-Spark keeps separate Python workers for DataFrame functions and for RDD functions. A job that uses only RDDs runs in the
+Spark keeps separate Python workers for DataFrame functions and for RDD functions. A stage over an RDD runs in the
 workers that later train, which saves starting a second set of processes and generating code for a query.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
-from pyspark.serializers import NoOpSerializer
+from pyspark.serializers import NoOpSerializer, Serializer
+from pyspark.sql import DataFrame
+
+from sparkdl.data.spark.columns import TableReader, repartition_by_id
+from sparkdl.spark.errors import retry_failed_rollbacks
+from sparkdl.spark.session import fail_if_no_executors
 
 if TYPE_CHECKING:
     from pyspark import RDD, SparkContext
 
+KEYED_ROWS = "part int, row binary"
 
 BatchSource = Callable[[], Iterator[pa.RecordBatch]]
 
@@ -34,6 +40,23 @@ def shuffle_batches(
     return repartition_batches(batches, num_partitions, partition_id_column)
 
 
+def shuffle_frames(
+    sources: Sequence[tuple[DataFrame, TableReader]], num_partitions: int, partition_id_column: str
+) -> RDD[pa.RecordBatch]:
+    """Map each DataFrame's batches with its function, and shuffle the rows as `repartition_batches` does.
+
+    All later jobs over the result read the same shuffle files.
+    """
+    from pyspark import RDD  # absent from the Connect-only client package
+
+    frames = (df.mapInArrow(partial(_map_to_keyed_rows, fn, partition_id_column), KEYED_ROWS) for df, fn in sources)
+    rows = repartition_by_id(reduce(DataFrame.unionAll, frames), num_partitions, "part").select("row")
+    context: Any = rows.sparkSession.sparkContext
+    dataset = getattr(rows._jdf, "as")(context._jvm.org.apache.spark.sql.Encoders.BINARY())
+    with fail_if_no_executors(context):  # adaptive execution runs the shuffle here
+        return RDD(retry_failed_rollbacks(dataset.toJavaRDD), context, NoOpSerializer()).map(_deserialize_row)
+
+
 def repartition_batches(
     batches: RDD[pa.RecordBatch], num_partitions: int, partition_id_column: str
 ) -> RDD[pa.RecordBatch]:
@@ -42,29 +65,52 @@ def repartition_batches(
     Rows arrive as one-row batches, so they should be large. `RDD.partitionBy` would buffer ten rows per partition in
     each task and pickle them, so this function calls the JVM classes beneath it.
     """
+    pairs = pair_up(batches.mapPartitions(partial(_serialize_keyed_rows, partition_id_column)))
+    jvm: Any = batches.context._jvm
+    shuffled = pairs.partitionBy(jvm.PythonPartitioner(num_partitions, 0))
+    return read_values(shuffled, batches.context, NoOpSerializer()).map(_deserialize_row)
+
+
+def pair_up(records: RDD[bytes]) -> Any:
+    """Return the JVM's RDD of pairs for records that alternate between a key, as 8 big-endian bytes, and a value."""
+    raw: Any = records
+    raw._bypass_serializer = True
+    return raw.context._jvm.PairwiseRDD(raw._jrdd.rdd()).asJavaPairRDD()
+
+
+def read_values(pairs: Any, context: SparkContext, serializer: Serializer) -> RDD[Any]:
+    """Return the values of the JVM's RDD of pairs, which Python decodes with `serializer`."""
     from pyspark import RDD  # absent from the Connect-only client package
 
-    jvm: Any = batches.context._jvm
-    keyed: Any = batches.mapPartitions(partial(_serialize_keyed_rows, partition_id_column))
-    keyed._bypass_serializer = True
-    pairs = jvm.PairwiseRDD(keyed._jrdd.rdd()).asJavaPairRDD()
-    shuffled = jvm.PythonRDD.valueOfPair(pairs.partitionBy(jvm.PythonPartitioner(num_partitions, 0)))
-    return RDD(shuffled, batches.context, NoOpSerializer()).map(_deserialize_row)
+    jvm: Any = context._jvm
+    return RDD(jvm.PythonRDD.valueOfPair(pairs), context, serializer)
 
 
 def _run_source(sources: Sequence[BatchSource], index: int) -> Iterable[pa.RecordBatch]:
     return sources[index]() if index < len(sources) else ()
 
 
-def _serialize_keyed_rows(partition_id_column: str, batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
-    """Yield each row's partition ID and then its bytes, which is the input format of Spark's PairwiseRDD."""
+def _serialize_rows(partition_id_column: str, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, bytes]]:
+    """Yield each row's partition ID and its bytes."""
     for batch in batches:
         for row, part in enumerate(batch.column(partition_id_column).to_pylist()):
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, batch.schema) as stream:
                 stream.write_batch(batch.slice(row, 1))
-            yield part.to_bytes(8, "big")
-            yield sink.getvalue().to_pybytes()
+            yield part, sink.getvalue().to_pybytes()
+
+
+def _serialize_keyed_rows(partition_id_column: str, batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
+    for part, row in _serialize_rows(partition_id_column, batches):
+        yield part.to_bytes(8, "big")
+        yield row
+
+
+def _map_to_keyed_rows(
+    fn: TableReader, partition_id_column: str, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    for part, row in _serialize_rows(partition_id_column, fn(batches)):
+        yield pa.record_batch({"part": pa.array([part], pa.int32()), "row": [row]})
 
 
 def _deserialize_row(data: bytes) -> pa.RecordBatch:
