@@ -46,6 +46,7 @@ from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
+from sparkdl.strategies.traits import get_traits
 from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.growth import Growth
@@ -128,6 +129,10 @@ def train(
         # Calibration and the verdict also use the int8 matrices, so the workers never need the exact ones.
         fit_spec = _quantize_if_int8(fit_spec)
         stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
+        if _is_driver_idle(plan, dataset) and plan.is_assessed and not awaits_refit(fit_spec.info):
+            planned = plan.synchronous or plan.fit_spec
+            finisher = plan.finisher.start_early(planned, plan.freeze, dataset.shards, dataset.backend, stack)
+            plan = replace(plan, finisher=finisher)
         growth = FitGrowth(plan, dataset, run)
         try:
             first = train_on_shards(
@@ -141,6 +146,11 @@ def train(
         first = replace(first, _module=plan.module).with_precision(requested)
         finish(first, fit_spec, plan, dataset, outcome, writer)
     return outcome.model
+
+
+def _is_driver_idle(plan: FitPlan, dataset: Dataset) -> bool:
+    """Return whether the training loop runs in other processes than the driver's."""
+    return dataset.cluster.slots.within != "process" and get_traits(plan.strategy).exchange != "driver"
 
 
 @contextmanager

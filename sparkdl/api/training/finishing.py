@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from sparkdl.api.model import TrainedModel
@@ -71,6 +72,12 @@ class Finisher:
     def describe(self) -> list[str]:
         """Return phrases for the description of the plan."""
         return []
+
+    def start_early(
+        self, planned: FitSpec, freeze: Sequence[str], shards: Shards, backend: Backend, stack: ExitStack
+    ) -> Finisher:
+        """Start work that the driver can do while the ranks train, until `stack` closes. Return the finisher to use."""
+        return self
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         """Return the finished model."""

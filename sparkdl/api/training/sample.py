@@ -10,12 +10,11 @@ import math
 import operator
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.api.model import TrainedModel
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle
 from sparkdl.data.info import encode_out_of_fold
@@ -26,6 +25,9 @@ from sparkdl.nn.layers.encoders import estimate_layer_costs
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.train import MetricSet
+
+if TYPE_CHECKING:  # workers import this module
+    from sparkdl.api.model import TrainedModel
 
 MAX_LABEL_ROWS = 250_000
 MAX_FEATURE_ROWS = 5_000
@@ -183,10 +185,18 @@ def read_weighted_rows(
     shards: Shards, backend: Backend, count: int, *, split: str = "train", info: DataInfo | None = None
 ) -> tuple[Array, Array, Array]:
     """Return the inputs, targets and sample weights of evenly spaced rows, encoded as `info` or the shards say."""
-    info = info or shards.info
-    read = partial(_read_exact_sample, split, getattr(info, f"{split}_counts"), count)
+    return encode_rows(read_stored_rows(shards, backend, count, split), info or shards.info)
+
+
+def read_stored_rows(shards: Shards, backend: Backend, count: int, split: str = "train") -> list[RawRowArrays]:
+    """Return `count` evenly spaced rows of a split as they are stored, in parts."""
+    read = partial(_read_exact_sample, split, getattr(shards.info, f"{split}_counts"), count)
     by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
-    parts = [rows for _, rows in sorted(by_shard, key=lambda part: part[0])]
+    return [rows for _, rows in sorted(by_shard, key=lambda part: part[0])]
+
+
+def encode_rows(parts: Sequence[RawRowArrays], info: DataInfo) -> tuple[Array, Array, Array]:
+    """Return the network inputs, the targets and the sample weights of stored rows."""
     x = np.concatenate([encode_out_of_fold(info, rows.x) for rows in parts])
     y = np.concatenate([info.encode_stored_labels(rows.y) for rows in parts])
     return x, y, np.concatenate([np.ones(len(rows.y)) if rows.w is None else rows.w for rows in parts])

@@ -5,23 +5,20 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import pyarrow as pa
 
-from sparkdl._typing import Array
 from sparkdl.api.sources import materialize_shards
+from sparkdl.api.training.label_sums import sum_labels
 from sparkdl.api.training.recipes.selection import STATISTICS_RULES
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.backends.base import Backend, BroadcastRef, Shards
-from sparkdl.data import DataInfo, DataSpec, ShardHandle, ShardReader, TableEncoder
-from sparkdl.data.info import encode_keys, get_statistics, replace_statistics
-from sparkdl.data.shards.shard import Shard
-from sparkdl.data.stats.cell_sums import MAX_INDEX, NO_LIMIT, CellSums, measure_cell
+from sparkdl.backends.base import Backend, Shards
+from sparkdl.data import DataInfo, DataSpec, TableEncoder
+from sparkdl.data.info import replace_statistics
+from sparkdl.data.stats.cell_sums import MAX_INDEX, NO_LIMIT
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.defaults.columns import is_large_table
@@ -31,11 +28,6 @@ from sparkdl.tasks.registry import find_named_task
 log = logging.getLogger(__name__)
 
 MAX_KEYS = MAX_INDEX + 1 - FIRST  # of one column
-FAN_IN = 4  # partial sums that the driver or a task receives
-BATCH_VALUES = 1 << 20
-JOB_VALUES = 50_000_000  # of 8 bytes, that the driver receives at once; Spark allows 1 GB by default
-
-Baseline = Callable[[Array], Array]  # predicts the targets (N, C) of encoded rows
 
 
 def add_target_statistics(
@@ -161,24 +153,6 @@ def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:
     return replace(statistics, vocabularies=grown)
 
 
-def sum_labels(
-    statistics: TargetStatistics, shards: Shards, backend: Backend, baseline: Baseline | None = None
-) -> CellSums:
-    """Sum the labels of the training rows, in as many jobs as keep the partial sums within JOB_VALUES."""
-    targets = len(statistics.targets.scales)
-    budget = shards.info.spec.statistics_budget_mb * 1e6 / len(statistics.groups) / measure_cell(targets)
-    empty = statistics.with_totals(CellSums.create_empty(targets, int(min(budget, NO_LIMIT // 2))))
-    depth = choose_tree_depth(shards)
-    groups = len(statistics.groups)
-    step = (
-        groups if baseline else max(1, int(JOB_VALUES / (2 + targets) / min(shards.info.train_rows, FAN_IN * budget)))
-    )
-    with backend.share(replace_statistics(shards.info, empty)) as shared:
-        counts = (partial(_count_shard, shared, baseline, slice(i, i + step)) for i in range(0, groups, step))
-        first, *others = (backend.tree_aggregate(shards, count, CellSums.add, depth) for count in counts)
-    return first.add(*others) if others else first
-
-
 def _warn_of_dropped_cells(statistics: TargetStatistics, spec: DataSpec) -> None:
     if names := list(itertools.compress(statistics.describe_groups(), statistics.totals.limits < NO_LIMIT)):
         log.warning(
@@ -187,30 +161,3 @@ def _warn_of_dropped_cells(statistics: TargetStatistics, spec: DataSpec) -> None
             ", ".join(names),
             spec.statistics_budget_mb,
         )
-
-
-def _count_shard(
-    shared: BroadcastRef[DataInfo], baseline: Baseline | None, groups: slice, handle: ShardHandle
-) -> CellSums:
-    info = shared.value
-    statistics = get_statistics(info)
-    assert statistics is not None
-    if baseline is None:
-        return statistics.sum_terms(read_terms(info, handle, out_of_fold=True), groups)
-    with closing(ShardReader(handle, info)) as reader:
-        return statistics.count(reader.iter_training_batches(1 + BATCH_VALUES // info.shape[0]), baseline)
-
-
-def choose_tree_depth(shards: Shards) -> int:
-    """Return the depth of a tree that adds large partial sums."""
-    return max(1, math.ceil(math.log(len(shards.handles), FAN_IN)))
-
-
-def read_terms(info: DataInfo, handle: ShardHandle, *, out_of_fold: bool) -> Iterator[tuple[Array, Array]]:
-    """Yield the training rows of a shard as `TargetStatistics.sum_terms` takes them."""
-    statistics = get_statistics(info)
-    assert statistics is not None
-    with Shard.open(handle.train) as shard:
-        for x, y, w in shard.iter_row_batches(1 + BATCH_VALUES // info.shape[0], is_sorted=False):
-            targets = statistics.targets.encode(info.encode_stored_labels(y))
-            yield encode_keys(info, x, out_of_fold=out_of_fold), statistics.targets.weigh(targets, w)

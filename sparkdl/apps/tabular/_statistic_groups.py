@@ -18,8 +18,8 @@ from functools import partial
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.api.training.label_sums import choose_tree_depth, read_terms
 from sparkdl.api.training.sample import read_weighted_rows
-from sparkdl.api.training.target_statistics import choose_tree_depth, read_terms
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle
 from sparkdl.data.info import get_statistics, replace_statistics

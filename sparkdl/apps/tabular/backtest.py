@@ -1,15 +1,18 @@
 """Estimating a table model's metrics on rows that are later than all of its training rows.
 
 One more network trains as the first did, on the earlier part of a bounded sample. Its encodings are reduced to what
-those rows show, and it is scored on the rest.
+those rows show, and it is scored on the rest. The driver trains it, for a large table while the ranks train.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -24,9 +27,11 @@ from sparkdl.api.training.verdict import beats_baseline, select_scalars
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.networks import Job, Work, train_network
 from sparkdl.apps.tabular.variants import Variant
+from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.info import find_ordering_time, get_statistics
+from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.stats.time_split import find_cutoff
 from sparkdl.data.tabular.kinds.base import COARSE_BINS, Feature
@@ -50,16 +55,54 @@ MUCH_WORSE = 1.5
 JOB = 1000  # the number that seeds the network
 
 
-def add_later_metrics(model: TrainedModel, first: TrainedModel, loop: FinishedLoop, networks: int) -> TrainedModel:
+Fields = dict[str, Any]  # of a `Verdict`
+
+
+class StartedBacktest(NamedTuple):
+    """A backtest in a thread of the driver, which assumes that the fit `planned` will keep its last epoch."""
+
+    planned: FitSpec
+    signals: TrainState
+    fields: Future[Fields]
+
+
+@contextmanager
+def start_backtest(
+    planned: FitSpec, freeze: Sequence[str], shards: Shards, backend: Backend
+) -> Iterator[StartedBacktest | None]:
+    """Run the backtest of a single network beside its training, until the context exits. Yield None if it has none."""
+    if not _can_backtest(planned) or (rows := _read_sample(planned.info, shards, backend, 1)) is None:
+        yield None
+        return
+    signals = TrainState(np.zeros(0))
+    with single_threaded_blas(), ThreadPoolExecutor(1, "sparkdl-backtest") as thread:
+        try:
+            fields = thread.submit(_run_backtest, planned, freeze, rows, planned.training.epochs, signals)
+            yield StartedBacktest(planned, signals, fields)
+        finally:
+            signals.stop("the fit has ended")
+
+
+def add_later_metrics(
+    model: TrainedModel, first: TrainedModel, loop: FinishedLoop, networks: int, started: StartedBacktest | None = None
+) -> TrainedModel:
     """Return the model with its metrics on later rows, if a time orders its rows. `first` is its first network."""
     planned = loop.planned
-    is_small = planned.model.layout.size <= MAX_PARAMETERS
-    if model.verdict is None or find_ordering_time(first.data) is None or planned.teacher is not None or not is_small:
+    if model.verdict is None or not _can_backtest(planned):
         return model
-    signals = TrainState(np.zeros(0))
+    epochs = (first.saved_epoch or math.inf) * planned.training.epochs / loop.fit_spec.training.epochs
+    if started is not None and (started.planned is not planned or epochs != planned.training.epochs):
+        started.signals.stop("the fit has kept another epoch")
+        started = None
+    signals = TrainState(np.zeros(0)) if started is None else started.signals
     try:
-        with stop_on_interrupt(signals, cancels_jobs=True), single_threaded_blas(), np.errstate(all="ignore"):
-            verdict = _run_backtest(model.verdict, first, loop, networks, signals)
+        with stop_on_interrupt(signals, cancels_jobs=True), single_threaded_blas():
+            if started is not None:
+                verdict = replace(model.verdict, **started.fields.result())
+            elif (rows := _read_sample(planned.info, loop.shards, loop.backend, networks)) is None:
+                verdict = model.verdict.declare_later(_find_time(planned.info)[0].column.name)
+            else:
+                verdict = replace(model.verdict, **_run_backtest(planned, loop.freeze, rows, epochs, signals))
     except Exception as error:
         get_stop_request().abort_if_cancelled(error)
         log.warning("the model is trained, but was not tested on later rows: %s: %s", type(error).__name__, error)
@@ -72,33 +115,50 @@ def add_later_metrics(model: TrainedModel, first: TrainedModel, loop: FinishedLo
     return replace(model, verdict=replace(verdict, warnings=(*verdict.warnings, *warnings)))
 
 
-def _run_backtest(
-    verdict: Verdict, first: TrainedModel, loop: FinishedLoop, networks: int, signals: TrainState
-) -> Verdict:
-    info = loop.planned.info
-    feature, at = find_ordering_time(info) or (None, slice(0))
-    assert feature is not None
-    if info.valid_rows and _are_validation_rows_later(loop, at):
-        return verdict.declare_later(feature.column.name)
+def _can_backtest(planned: FitSpec) -> bool:
+    is_small = planned.model.layout.size <= MAX_PARAMETERS
+    return is_small and planned.teacher is None and find_ordering_time(planned.info) is not None
+
+
+def _find_time(info: DataInfo) -> tuple[TimeFeatureEncoder, slice]:
+    found = find_ordering_time(info)
+    assert found is not None
+    return found
+
+
+def _read_sample(info: DataInfo, shards: Shards, backend: Backend, networks: int) -> list[RawRowArrays] | None:
+    """Read the rows of the backtest. Return None if the user has chosen validation rows after the training period."""
+    if info.valid_rows and not info.spec.random_valid_fraction:
+        x, _, _ = sample.read_weighted_rows(shards, backend, MIN_ROWS, split="valid")
+        if x[:, _find_time(info)[1]][:, -2].mean() > 0.5:
+            return None
     wanted = np.clip(WORK_SHARE * networks * info.train_rows, *SAMPLE_ROWS)
-    count = int(min(wanted, SAMPLE_VALUES / math.prod(info.shape)))
-    x, y, w = sample.read_weighted_rows(loop.shards, loop.backend, count)
+    return sample.read_stored_rows(shards, backend, int(min(wanted, SAMPLE_VALUES / math.prod(info.shape))))
+
+
+@np.errstate(all="ignore")
+def _run_backtest(
+    planned: FitSpec, freeze: Sequence[str], stored: list[RawRowArrays], epochs: float, signals: TrainState
+) -> Fields:
+    """Train for `epochs` on the earlier of the `stored` rows, and return the results on the later ones, if any."""
+    info = planned.info
+    feature, at = _find_time(info)
+    x, y, w = sample.encode_rows(stored, info)
     times = feature.estimate_times(x[:, at])
     values, counts = np.unique(times[np.isfinite(times) & (w > 0)], return_counts=True)
     cutoff = find_cutoff(values, counts, LATER_SHARE) if len(values) > 1 else math.inf
     earlier = np.flatnonzero(~(times > cutoff) & (w > 0))
     later = np.flatnonzero((times > cutoff) & (w > 0))
     if min(len(earlier), len(later)) < MIN_ROWS:
-        return verdict
+        return {}
     order = np.concatenate([earlier, later[np.argsort(times[later], kind="stable")]])
-    x = x[order].astype(loop.planned.training.dtype)
-    task = _adapt_to_sample(loop.planned, _forget_later_rows(info, x, len(earlier)), len(earlier))
+    x = x[order].astype(planned.training.dtype)
+    task = _adapt_to_sample(planned, _forget_later_rows(info, x, len(earlier)), len(earlier))
     y = y[order].astype(x.dtype) if y.dtype.kind == "f" else y[order]
     rows = Rows((x, y, w[order] if task.info.spec.weight else None), len(earlier), get_statistics(info))
-    epochs = (first.saved_epoch or math.inf) * task.training.epochs / loop.fit_spec.training.epochs
-    network = train_network(Work(task, (), loop.freeze, rows, signals), Job(JOB, Variant(), 0, epochs))
+    network = train_network(Work(task, (), freeze, rows, signals), Job(JOB, Variant(), 0, epochs))
     if network.has_diverged or signals.stop_reason is not None:
-        return verdict
+        return {}
     past, future = (sample.Rows(x, y, np.ones(len(y)) if w is None else w) for x, y, w in rows.split(0))
     outputs = task.model.predict_raw(network.params, future.x)
 
@@ -114,22 +174,13 @@ def _run_backtest(
         own, constant = score(part)
         curve.append((float(days[part].mean()), own["loss"], constant.get("loss", math.nan)))
     metrics, baseline = score(slice(None))
-    return replace(
-        verdict,
-        time_column=feature.column.name,
-        later_rows=len(later),
-        later_metrics=metrics,
-        later_baseline=baseline,
-        later_curve=tuple(curve),
-    )
-
-
-def _are_validation_rows_later(loop: FinishedLoop, at: slice) -> bool:
-    """Return whether the user has chosen validation rows after the training period. `at` holds the marked time."""
-    if loop.planned.info.spec.random_valid_fraction:
-        return False
-    x, _, _ = sample.read_weighted_rows(loop.shards, loop.backend, MIN_ROWS, split="valid")
-    return bool(x[:, at][:, -2].mean() > 0.5)
+    return {
+        "time_column": feature.column.name,
+        "later_rows": len(later),
+        "later_metrics": metrics,
+        "later_baseline": baseline,
+        "later_curve": tuple(curve),
+    }
 
 
 def _slice_by_time(days: Array) -> list[slice]:

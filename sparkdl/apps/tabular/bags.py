@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from itertools import cycle, islice
 from typing import Any
@@ -19,17 +20,19 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess, has_converged
 from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.api.training.verdict import add_verdict, warn_of_seen_validation_rows
-from sparkdl.apps.tabular.backtest import add_later_metrics
+from sparkdl.apps.tabular.backtest import StartedBacktest, add_later_metrics, start_backtest
 from sparkdl.apps.tabular.best import FOLDS, train_best_networks
 from sparkdl.apps.tabular.folds import Rows, collect_rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selectors, has_first_diverged, open_trainer
 from sparkdl.apps.tabular.variants import Variant
+from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import REVISION, flatten_settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
+from sparkdl.defaults.columns import is_large_table
 from sparkdl.nn.bags import join_bags, name_bag_parameter
-from sparkdl.train import INTERRUPTED, TrainState
+from sparkdl.train import INTERRUPTED, FitSpec, TrainState
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.interrupt import stop_on_interrupt
 
@@ -62,6 +65,7 @@ class Bagging(Finisher):
     uses_all_rows: bool = field(default=False, kw_only=True)
     backtests: bool = field(default=False, kw_only=True)
     shrinks: bool = field(default=False, kw_only=True)
+    _started: StartedBacktest | None = field(default=None, kw_only=True)
 
     @property
     def networks(self) -> int:
@@ -84,6 +88,13 @@ class Bagging(Finisher):
             return [f"then {self.jobs} varied networks, for a model of {self.bags}"]
         return [f"the first of {self.bags} bagged networks"] if self.bags > 1 else []
 
+    def start_early(
+        self, planned: FitSpec, freeze: Sequence[str], shards: Shards, backend: Backend, stack: ExitStack
+    ) -> Finisher:
+        if not (self.backtests and self.bags == 1 and is_large_table(planned.info)):
+            return self  # a small table rarely keeps its last epoch
+        return replace(self, _started=stack.enter_context(start_backtest(planned, freeze, shards, backend)))
+
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         first = model
         is_complete = has_converged(model.stop_reason, loop.callbacks)
@@ -97,7 +108,7 @@ class Bagging(Finisher):
             model = assess(model, loop)
         if self.backtests and is_complete and model.stop_reason != INTERRUPTED:
             loop.keep(replace(model, stop_reason=INTERRUPTED))
-            model = add_later_metrics(model, first, loop, self.bags)
+            model = add_later_metrics(model, first, loop, self.bags, self._started)
         return model if self.ancestor is None else warn_of_seen_validation_rows(model, self.ancestor)
 
     def _add_bags_and_assess(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:

@@ -14,8 +14,9 @@ import pyarrow.compute as pc
 
 from sparkdl import limits
 from sparkdl._typing import Array
+from sparkdl.api.training.label_sums import Baseline, sum_labels
 from sparkdl.api.training.sample import read_weighted_rows
-from sparkdl.api.training.target_statistics import MAX_KEYS, Baseline, get_value_counts, sum_labels
+from sparkdl.api.training.target_statistics import MAX_KEYS, get_value_counts
 from sparkdl.apps.tabular._statistic_groups import (
     FEW_ROWS,
     MIN_TOTAL_GAIN,

@@ -2,6 +2,7 @@
 
 import logging
 import signal
+import threading
 from dataclasses import replace
 
 import numpy as np
@@ -11,11 +12,11 @@ import pytest
 
 import sparkdl
 from sparkdl.api.training import refit
-from sparkdl.apps.tabular import backtest
+from sparkdl.apps.tabular import backtest, bags
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.stats import time_split
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.train import INTERRUPTED, Callback, TimeBudget
+from sparkdl.train import INTERRUPTED, BestModel, Callback, TimeBudget
 from sparkdl.tuning import search
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -327,3 +328,25 @@ def test_spark_and_its_estimator_find_the_same_latest_rows(spark):
     verdict = estimator.setParams(data={"valid_time": "date"}).fit(rows).trained.verdict
     assert (verdict.rows, verdict.is_refitted) == (300, True)
     assert fit(rows, epochs=1).verdict.later_metrics
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kept_epoch", [2, 1])
+def test_the_backtest_of_a_large_table_runs_beside_the_ranks_with_the_same_result(monkeypatch, kept_epoch):
+    """If the fit keeps an earlier epoch than the last, the backtest is repeated with that length."""
+    monkeypatch.setattr(bags, "is_large_table", lambda info: True)
+    run_backtest = backtest._run_backtest
+    calls = []
+
+    def record(planned, freeze, stored, epochs, signals):
+        calls.append((threading.current_thread() is threading.main_thread(), epochs))
+        return run_backtest(planned, freeze, stored, epochs, signals)
+
+    monkeypatch.setattr(backtest, "_run_backtest", record)
+    best = BestModel("epoch", "max" if kept_epoch == 2 else "min")
+    beside = fit(backend="processes", strategy="allreduce", callbacks=[best])
+    assert beside.saved_epoch == kept_epoch
+    assert calls == [(False, 2), (True, 1)][: 3 - kept_epoch]
+    after = fit(strategy="allreduce", callbacks=[replace(best)])
+    assert calls[-1] == (True, kept_epoch)
+    assert beside.verdict.later_metrics == pytest.approx(after.verdict.later_metrics, rel=1e-4)

@@ -14,7 +14,6 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
-from sparkdl.api.training import target_statistics
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
@@ -268,7 +267,7 @@ def test_explanations_credit_the_time(model):
 
 
 def test_the_choice_and_the_sums_do_not_depend_on_the_workers_or_the_jobs(model, monkeypatch):
-    monkeypatch.setattr(target_statistics, "JOB_VALUES", 70_000)
+    monkeypatch.setattr("sparkdl.api.training.label_sums.JOB_VALUES", 70_000)
     monkeypatch.setattr(sparkdl.data.tabular.target_statistics, "TABLE_CHUNK", 100)
     other = fit_inputs(ROWS[::-1], workers=3)
     np.testing.assert_array_equal(encode(other, NEW), encode(model, NEW))
