@@ -18,7 +18,6 @@ from sparkdl._hints import MODEL_ATTRIBUTES, SAMPLING, SCORING_KEYWORDS, explain
 from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Label
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
-from sparkdl.api.frames import convert_frame, convert_like
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.open_columns import bind_columns, binds_columns
@@ -26,10 +25,11 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
-from sparkdl.api.sources import is_spark_frame, require_batch
 from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
+from sparkdl.data.source.frames import convert_frame, convert_like, is_spark_frame
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.text.encoders import (
     encoders_to_tensors,
@@ -773,7 +773,7 @@ class TrainedModel:
             raise ConfigError(
                 "workers must be a number; got an array. For features and labels, write evaluate((x, y))."
             )
-        require_batch(data)
+        data = open_source(data).data
         if label is not None:
             return self._with_label(label).evaluate(data, workers, metrics=metrics)
         bound, data = bind_columns(self, data)

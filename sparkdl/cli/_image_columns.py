@@ -7,8 +7,8 @@ import logging
 import os
 from typing import TYPE_CHECKING, Any
 
+from sparkdl.api.autoconfig.folders import open_folder
 from sparkdl.api.autoconfig.kinds import DEFAULT_ENCODER
-from sparkdl.api.autoconfig.opening import open_folder
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.credentials import redact
 from sparkdl.data.io.image_files import LABEL

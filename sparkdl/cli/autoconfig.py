@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.autoconfig import inference
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
@@ -13,11 +14,12 @@ from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
-from sparkdl.data.io.files import FileDataset, open_file_dataset
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import SEGMENTATION, TAGGING
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
+    from pyspark.sql import SparkSession
 
 
 def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None:
@@ -70,16 +72,15 @@ def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
     return given._replace(has_row_labels=args.task == "classification").keep_to_version(data.spec)
 
 
-def open_training_data(
-    spark: SparkSession | None, data: DataConfig, given: Selection | None = None
-) -> DataFrame | FileDataset:
-    """Open `data.train` with all its columns."""
+def open_training_data(spark: SparkSession | None, data: DataConfig, given: Selection) -> Source:
+    """Open the columns of `data.train` that may be features, and its labels."""
     path = data.train or ""
-    labels = data.spec.label_columns
-    tags = given and request_tags(data.spec, given)
-    if spark is None:
-        return open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels, _tags=tags)
-    from sparkdl.data.spark.files import read_files
-    from sparkdl.data.spark.hadoop_fs import to_spark_url
+    tags = request_tags(data.spec, given)
+    rows: Any = DataFiles(path, data.format, data.options)
+    if spark is not None:
+        from sparkdl.data.spark.files import read_files
+        from sparkdl.data.spark.hadoop_fs import to_spark_url
 
-    return read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels, _tags=tags)
+        url = to_spark_url(path, spark)
+        rows = read_files(spark, url, data.format, data.options, expected_columns=data.spec.label_columns, _tags=tags)
+    return open_source(rows).open_candidates(replace(data.spec, text=()), given.features, given.exclude, tags)

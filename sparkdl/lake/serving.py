@@ -16,11 +16,11 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
 from sparkdl.api import TrainedModel, load
-from sparkdl.api.frames import convert_frame
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config import LakeConfig
 from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.credentials import SQL_MASK, is_masked, redact
+from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
 from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url

@@ -17,8 +17,7 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.api.autoconfig.inference import infer_network
 from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.selection import Selection
-from sparkdl.api.frames import convert_frame, is_rdd
-from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame, require_batch
+from sparkdl.api.sources import expand_vector_features_in_spec
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.columns import scales_arrays
@@ -28,8 +27,10 @@ from sparkdl.config import SCHEMA, ConfigLocation, DataConfig, ModelConfig, Trai
 from sparkdl.config.choices import DEFAULT
 from sparkdl.data import DataSpec, SparseVector
 from sparkdl.data.ml_attributes import list_string_indexer_classes
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.frames import convert_frame, is_rdd, is_spark_frame
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.spark.columns import match_columns
-from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
 from sparkdl.defaults.columns import may_keep_layers_sparse
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml._perceptron import build_perceptron
@@ -84,7 +85,7 @@ def convert_dataset(dataset: Any, params: Params | None = None) -> DataFrame:
 
 def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
     """Build the keyword arguments of `fit`. `initialModel` is handled by `initial_model_as_path`."""
-    require_batch(df)
+    source = open_source(df)
     values = {
         name: build_param_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()
     }
@@ -95,7 +96,8 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     if "seed" not in options or params.isSet("seed"):
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
-    spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
+    spec = _build_data_spec(df, list_feature_columns(params), values)
+    spec, network = _choose_network(source, spec, values, full_batch)
     name = network if isinstance(network, str) else getattr(network, "name", None)
     spec, _ = match_task_and_network(spec, name if isinstance(name, str) else None, is_default=name == "tabular")
     task = choose_task(spec, None)
@@ -106,7 +108,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     if is_foreign_loss(loss):
         declared = spec if default_loss is None else replace(spec, target="values")
         settings = FitSettings(network, loss, metrics=["accuracy"] if default_loss is None else ())
-        loss = import_network_and_loss(df, declared, settings, None).settings.loss
+        loss = import_network_and_loss(source, declared, settings, None).settings.loss
     loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}) or spec.task_name is not None)
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     rules = {name: values.get(name) for name in ("optimizer", "schedule")}
@@ -204,7 +206,7 @@ def _build_data_spec(df: DataFrame, features: list[str], param_values: Mapping[s
 
 
 def _choose_network(
-    df: DataFrame, spec: DataSpec, param_values: Mapping[str, Any], full_batch: bool
+    source: Source, spec: DataSpec, param_values: Mapping[str, Any], full_batch: bool
 ) -> tuple[DataSpec, Any]:
     """Return the `DataSpec` and the network to train. If the params name no network, the feature types select one."""
     if "layers" in param_values:
@@ -212,7 +214,7 @@ def _choose_network(
             raise ConfigError("layers and network both define the network. Set only one of them.")
         is_new = param_values.get("initialModel") is None  # otherwise the fit takes the kinds from that model
         if is_new and len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
-            kinds = _detect_sparse_vectors(df, spec)
+            kinds = _detect_sparse_vectors(source, spec)
             spec = replace(spec, columns={name: replace(kind, scale="none") for name, kind in kinds.items()})
         return spec, partial(build_perceptron, tuple(param_values["layers"]))
     if "network" in param_values:
@@ -220,34 +222,34 @@ def _choose_network(
     if choose_task(spec, None).network is not None:
         return spec, "tabular"  # which stands for the task's own
     if param_values.get("initialModel") is None:
-        spec = add_detected_task(df, spec, param_values.get("loss"), DEFAULT, None)
-    if (network := resolve_label(df, spec, param_values.get("loss"), None).network) is not None:
+        spec = add_detected_task(source, spec, param_values.get("loss"), DEFAULT, None)
+    if (network := resolve_label(source, spec, param_values.get("loss"), None).network) is not None:
         return spec, network
     if not full_batch:
-        return _infer_network(df, spec, param_values.get("initialModel"))
+        return _infer_network(source, spec, param_values.get("initialModel"))
     # The presets use dropout, which L-BFGS does not support.
-    types = [field.dataType for field in df.schema if field.name in spec.features]
+    types = [field.dataType for field in source.data.schema if field.name in spec.features]
     is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
     scaled = scales_arrays(spec) or spec.columns or spec.numbers
     return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
 
 
-def _infer_network(df: DataFrame, spec: DataSpec, initial_model: Any) -> tuple[DataSpec, str]:
+def _infer_network(source: Source, spec: DataSpec, initial_model: Any) -> tuple[DataSpec, str]:
     """Return the spec with inferred options, and the default network's name. An initial model keeps its options."""
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     given = Selection(spec.features).keep_to_version(spec if model is None else model.data.spec)
     given = given.add_options(spec.to_dict())
     is_dense = model is not None and not model.data.spec.columns
     given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)
-    inferred = infer_network(df, DataConfig(spec), given)
+    inferred = infer_network(source, DataConfig(spec), given)
     if model is None and inferred.options:
         spec = replace(spec, **inferred.options)
     is_table = inferred.network == DEFAULT and "columns" not in inferred.options
-    return expand_vector_features_in_spec(df, spec) if is_table else spec, inferred.network
+    return expand_vector_features_in_spec(source, spec) if is_table else spec, inferred.network
 
 
-def _detect_sparse_vectors(df: DataFrame, spec: DataSpec) -> dict[str, SparseVector]:
+def _detect_sparse_vectors(source: Source, spec: DataSpec) -> dict[str, SparseVector]:
     """Return the kinds of the feature columns with wide sparse vectors, unless the user treats them as arrays."""
-    kinds = {} if spec.shape or scales_arrays(spec) else detect_text_and_sparse_columns(df, spec.features)
+    kinds = {} if spec.shape or scales_arrays(spec) else source.detect_column_kinds(spec.features, ("",))
     return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}

@@ -17,12 +17,11 @@ from pyspark.sql import DataFrame
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel, fit
-from sparkdl.api.frames import convert_frame
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
 from sparkdl.api.inspection.attributions import Explainer
-from sparkdl.api.sources import is_spark_frame
 from sparkdl.data.ml_attributes import list_vector_sizes
+from sparkdl.data.source.frames import convert_frame, is_spark_frame
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 from sparkdl.ml._perceptron import to_dense_form, to_sparse_form

@@ -9,16 +9,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import pyarrow as pa
-
 from sparkdl._text import format_table
-from sparkdl.api.frames import ArrowStream, convert_training_frame
 from sparkdl.api.sources import create_backend
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.workload import estimate_start_s
 from sparkdl.backends.base import TaskSlots, count_hosts
 from sparkdl.config import Config, load
-from sparkdl.data import read_path
+from sparkdl.data import DataSpec
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.frames import ArrowStream
+from sparkdl.data.source.opening import open_source
 from sparkdl.defaults.constraints import drop_conflicting_defaults
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -246,20 +246,19 @@ def plan(
         'allreduce'
     """
     config = config if isinstance(config, Config) else load(config)
-    data = convert_training_frame(data, config.data.spec)
-    valid = convert_training_frame(valid, config.data.spec)
-    spark = get_session(data)
+    source = open_source(config.data.train if data is None else data, config.data.spec)
+    spark = get_session(source.data)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
-    fit = _describe_fit(config, data, valid)
+    fit = _describe_fit(config, source, valid)
     if not fit.shard_bytes and config.data.synthetic is None and not config.training.settings.steps_per_epoch:
-        fit = fit._replace(info=replace(fit.info, train_counts=(_count_training_rows(config, data),)))
+        fit = fit._replace(info=replace(fit.info, train_counts=(_count_training_rows(config.data.spec, source),)))
     task = fit.build_task()
     conditions = (
         build_cluster_profile_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
     )
     sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
-    planned = None if config.simulate.compute_s else _plan_as_fit(fit, config, data, max(sizes))
+    planned = None if config.simulate.compute_s else _plan_as_fit(fit, config, source, max(sizes))
     if planned is not None and not workers:
         sizes = sorted({*sizes, planned.workers})
     memory_bytes = _get_worker_memory_limit(conditions, config.strategy)
@@ -316,9 +315,9 @@ def _discount_epochs(row: ScalingEstimate, strategy: Strategy | None, task: FitS
     return row._replace(samples_per_s=row.samples_per_s / grown.local_steps.epoch_factor)
 
 
-def _plan_as_fit(fit: _ConfiguredFit, config: Config, data: Any, hypothetical_slots: int) -> FitPlan | None:
+def _plan_as_fit(fit: _ConfiguredFit, config: Config, data: Source, hypothetical_slots: int) -> FitPlan | None:
     """Return the plan of `fit` on the DataFrame's cluster, on a local backend or on a hypothetical cluster."""
-    if get_session(data) is not None or config.training.backend:
+    if data.spark is not None or config.training.backend:
         backend = create_backend(data, 0, "processes" if config.training.backend == "processes" else "threads")
         slots = backend.slots()
         hosts = count_hosts(backend)
@@ -426,21 +425,10 @@ def _count_samples(config: Config, task: FitSpec) -> int:
     return config.data.synthetic or task.info.train_rows
 
 
-def _count_training_rows(config: Config, data: Any) -> int:
+def _count_training_rows(spec: DataSpec, source: Source) -> int:
     """Estimate the training rows of data whose features are not read."""
-    data_config = config.data
-    if isinstance(data, pa.Table):
-        count = data.num_rows
-    elif get_session(data) is not None:
-        from sparkdl.spark.waits import watch_jobs
-
-        with watch_jobs(data.sparkSession, "count the rows"):
-            count = data.count()
-    else:
-        path = str(data_config.train if data is None else data)
-        batches = read_path(path, list(data_config.spec.label_columns or data_config.spec.features[:1]))
-        count = sum(batch.num_rows for batch in batches)
-    return round(int(count) * (1 - data_config.spec.valid_fraction))
+    counted = DataSpec(spec.label_columns or spec.features[:1])
+    return round(source.select(counted).count_rows() * (1 - spec.valid_fraction))
 
 
 def _format_duration(value: float) -> str:

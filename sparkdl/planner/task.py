@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.api.training.dataset import apply_version, explain_preparation, prepare_spec, read_data
 from sparkdl.api.training.from_config import build_fit_settings
@@ -16,6 +15,7 @@ from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, Preprocess
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.defaults.sources import USER, Decision
 from sparkdl.errors import ConfigError, DataError
@@ -65,14 +65,14 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     config = use_stored_base(config)
     section = config.training
     spec = config.resolve_spec()
-    rows = config.data.train if data is None else data
-    if valid is None and not is_spark_frame(rows):
+    source = open_source(config.data.train if data is None else data, spec)
+    if valid is None and source.spark is None:
         valid = config.data.valid
     if config.data.valid is not None:
         spec = replace(spec, valid_fraction=0.0)
     settings = build_fit_settings(config)
     request = resolve_arguments(
-        rows,
+        source,
         spec,
         settings,
         valid=valid,
@@ -84,8 +84,8 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     # The planner advises on a strategy that `fit` would reject.
     given = Decision(USER, list_given_values(spec, settings, config.strategy, section.workers))
     request = replace(request, strategy=config.strategy, decisions=[given, *request.decisions])
-    if not request.recipe.chooses_epochs and (request.weights is None or rows is None):
-        declared = prepare_spec(replace(request, valid=config.data.valid))
+    if not request.recipe.chooses_epochs and (request.weights is None or source.data is None):
+        declared = prepare_spec(replace(request, valid=config.data.valid and open_source(config.data.valid)))
         start = StartingPoint({})
         if (info := _describe_dataset_from_config(config, apply_version(declared, request, start))) is not None:
             decisions = [*request.decisions, *explain_preparation(request, declared, start)]
@@ -115,7 +115,7 @@ def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | 
 
 def _describe_dataset_from_rows(request: FitRequest) -> _ConfiguredFit:
     """Read the training data to determine its input shape, classes and row counts."""
-    if request.data is None:
+    if request.data.data is None:
         raise ConfigError(
             "Planning needs the model's input shape and classes. Set data.train, or set data.shape and data.classes. "
             "Tabular models always need data.train."

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,11 +14,8 @@ import pyarrow.compute as pc
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import is_spark_frame
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
-from sparkdl.data.names import select_sources
+from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
 from sparkdl.tasks import OutputColumns
 from sparkdl.tasks.groups import Frame, get_schema, is_spark
@@ -32,15 +28,9 @@ MIN_SHARE = 0.02  # of a row's weight, below which a class is not worth a copy o
 
 
 def open_rows(teacher: TrainedModel, data: Any) -> Frame:
-    """Load local data as an Arrow table of the teacher's columns. Return a Spark DataFrame unchanged."""
-    if is_spark_frame(data):
-        return data
+    """Return those of the teacher's columns that the data has, as a Spark DataFrame or an Arrow table."""
     names = teacher.data.spec.required_columns
-    if isinstance(data, str | os.PathLike):
-        files = open_file_dataset(data, info=teacher.data, columns=names)
-        return pa.Table.from_batches(files.batches(), files.schema)
-    present = data.schema.names if isinstance(data, pa.Table) else list(map(str, getattr(data, "columns", ())))
-    return to_arrow_table(data, [name for name in names if select_sources(present, [name])])
+    return open_source(data).select(teacher.data.spec, teacher.data, names=names).read_columns(names)
 
 
 def lacks_labels(teacher: TrainedModel, data: Any) -> bool:
@@ -48,19 +38,14 @@ def lacks_labels(teacher: TrainedModel, data: Any) -> bool:
     labels = teacher.data.spec.label_columns
     if not labels:
         return False
-    if is_spark_frame(data):
+    rows = open_source(data).select(teacher.data.spec, teacher.data, names=labels).read_columns(labels)
+    if not {*labels} <= {*rows.schema.names}:
+        return True
+    if is_spark(rows):
         from sparkdl.data.spark.columns import quote_column
 
-        return any(
-            label not in data.columns or not data.where(quote_column(label).isNull()).isEmpty() for label in labels
-        )
-    if isinstance(data, str | os.PathLike):
-        files = open_file_dataset(data, info=teacher.data, columns=labels)
-        names, parts = files.schema.names, files.batches()
-    else:
-        rows = open_rows(teacher, data)
-        names, parts = rows.column_names, iter([rows])
-    return not {*labels} <= {*names} or any(part[label].null_count for part in parts for label in labels)
+        return any(not rows.where(quote_column(label).isNull()).isEmpty() for label in labels)
+    return any(rows[label].null_count for label in labels)
 
 
 def add_predictions(teacher: TrainedModel, rows: Frame) -> Frame:

@@ -11,9 +11,8 @@ from typing import Any
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
-from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, is_spark_frame, supervise
+from sparkdl.api.sources import Master
 from sparkdl.api.training.dataset import Dataset, read_data
 from sparkdl.api.training.execution import Outcome, regroup, train
 from sparkdl.api.training.plan import FitPlan, plan_training
@@ -24,6 +23,7 @@ from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import Build, FitSettings, resolve_training_options
 from sparkdl.api.training.verdict import warn_of_seen_validation_rows
 from sparkdl.data import DataInfo, DataSpec, Text
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, unwrap_loss
@@ -109,9 +109,10 @@ def distill(
     training = replace(training, dtype=teacher.data.spec.dtype, effort="default")  # the student is one network
     fit_settings = FitSettings(net, training=training, **{"loss": loss} | settings)
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
-    data = convert_training_frame(data, teacher.data.spec)
-    valid = convert_training_frame(valid, teacher.data.spec)
-    with supervise(data) as stop, ExitStack() as cached:
+    source = open_source(data, teacher.data.spec)
+    data = source.data
+    valid = None if valid is None else open_source(valid, teacher.data.spec).data
+    with source.supervise() as stop, ExitStack() as cached:
         is_unlabelled = lacks_labels(teacher, data)
         if is_unlabelled and valid is None and not _list_token_columns(teacher):
             log.warning(
@@ -119,7 +120,7 @@ def distill(
             )
         if is_unlabelled or _list_token_columns(teacher):
             data = add_predictions(teacher, open_rows(teacher, data))
-            if is_spark_frame(data):  # kept on disk, so that the teacher scores each row once
+            if source.spark is not None:  # kept on disk, so that the teacher scores each row once
                 data = cached.enter_context(cache_rows(data))
         if _list_token_columns(teacher):
             request = _request_n_gram_student(mentor, teacher, data, valid, fit_settings, options)

@@ -18,13 +18,12 @@ from threading import Thread
 from typing import Any
 
 from pyspark import InheritableThread
-from pyspark.sql import DataFrame
+from pyspark.sql import SparkSession
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
-from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, create_backend, supervise
+from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.dataset import choose_inference
@@ -41,6 +40,7 @@ from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import REVISION, flatten_settings, get_revision
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.source.opening import open_source
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
@@ -257,14 +257,13 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail or exceed a limit.
     """
-    data = convert_training_frame(data, settings.data)
-    valid = convert_training_frame(valid, settings.data)
-    with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
+    source = open_source(data, settings.data)
+    with source.supervise() as stop, ExitStack() as signals, ExitStack() as stack:
         warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         if isinstance(model := settings.model, ModelConfig):
             settings = replace(settings, model=replace(model, name=identify_base_model(model.name, weights)))
-        settings, request = resolve_search(settings, tune, data, valid, classes)
-        backend = create_backend(data, tune.workers, master)
+        settings, request = resolve_search(settings, tune, source, valid, classes)
+        backend = create_backend(source, tune.workers, master)
         network = getattr(settings.strategy, "network", TransportOptions())
         free = wait_for_slots(backend, tune.slots * tune.workers, choose_wait_s(network, tune.workers == 1))
         start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
@@ -287,8 +286,8 @@ def run_search(
         settings = share_version(settings, tune, request, start, saved)
         varies_model = bool({"model", "model.name"} & {*tune.space.distributions})
         shard_cache = ShardCache(
-            data,
-            valid,
+            source,
+            request.valid,
             request.classes,
             start,
             tune.workers,
@@ -323,7 +322,7 @@ def run_search(
             lambda: not isinstance(backend, BaseSparkBackend) or backend.is_running,
         )
         signals.enter_context(stop_on_interrupt(run))  # until the shards are deleted
-        run.run_all(partial(_create_trial_thread, data))
+        run.run_all(partial(_create_trial_thread, source.spark))
         is_complete = run.stop_reason is None
         result = _build_search_result(trials, run)
     message = f"the search was interrupted after {len(run.journal.records)} trials"
@@ -335,9 +334,8 @@ def run_search(
     return result
 
 
-def _create_trial_thread(data: TrainingData, target: Callable[[], None], name: str) -> Thread:
+def _create_trial_thread(spark: SparkSession | None, target: Callable[[], None], name: str) -> Thread:
     """Create a thread that stops with the search, and whose Spark jobs have the caller's job group and tags."""
-    spark = data.sparkSession if isinstance(data, DataFrame) else None
     is_classic = spark is not None and not is_connect_session(spark)
     return create_job_thread(target, name, spark, InheritableThread if is_classic else Thread)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from sparkdl.api.sources import Master, create_backend
+from sparkdl.api.sources import Master, broadcast, create_backend
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import open_examples
 from sparkdl.api.training.later_rows import mark_later_rows
@@ -18,6 +18,7 @@ from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataSpec, Placement
+from sparkdl.data.source.base import Source
 from sparkdl.defaults.columns import Inference
 from sparkdl.tasks.registry import choose_task
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from pyspark.sql import DataFrame
 
-    from sparkdl.api.frames import ArrowStream
+    from sparkdl.data.source.frames import ArrowStream
 
 TrainingData: TypeAlias = "DataFrame | pd.DataFrame | ArrowStream | str | os.PathLike[str]"
 
@@ -36,7 +37,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
     The data is written once for each distinct preprocessing and assignment of rows to workers.
 
     Args:
-        data: Training data, in any form that `fit` accepts.
+        data: Training data.
         valid: Separate validation data.
         classes: All labels in index order, if the data may lack some.
         start: The pretrained model to start from, whose classes and feature scaling are reused.
@@ -54,8 +55,8 @@ class ShardCache(AbstractContextManager["ShardCache"]):
 
     def __init__(
         self,
-        data: TrainingData,
-        valid: TrainingData | None = None,
+        data: Source,
+        valid: Source | None = None,
         classes: Sequence[Any] | None = None,
         start: StartingPoint | None = None,
         workers: int = 1,
@@ -116,7 +117,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
                 recipe=self._recipe,
             )
             backend = create_backend(self.data, self.workers, self._master)
-            shards = self._stack.enter_context(source.write_shards(final, ranks))
+            shards = self._stack.enter_context(source.write_shards(final, ranks, broadcast))
             add_target_statistics(shards, backend, self._start, self.adds_statistics)
             mark_later_rows(shards, backend, self._start, self.adds_statistics)
             if self._recipe is not None:

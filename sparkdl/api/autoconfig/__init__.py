@@ -1,6 +1,6 @@
 """Inference of the features, the task and the network from the data, for `fit` and the command line.
 
-`opening` opens the data, `profile` profiles each column from one sample, and `choice` derives the configuration. A
-`Door` holds the defaults that differ between entry points. After loading any stored model, a fit completes its
-`DataSpec` with the modules `arrays`, `encodings` and `targets`.
+`profile` profiles each column from one sample, and `choice` derives the configuration. `EntryDefaults` holds the
+defaults that differ between entry points. After loading any stored model, a fit completes its `DataSpec` with the
+modules `arrays`, `encodings` and `targets`.
 """

@@ -11,12 +11,11 @@ import pyarrow as pa
 
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.kinds import LONG_ROW_RATIO, SHORT_LIST
-from sparkdl.api.autoconfig.profile import ColumnProfile
-from sparkdl.api.autoconfig.sampling import sample_and_profile
-from sparkdl.api.sources import Source
+from sparkdl.api.autoconfig.profile import ColumnProfile, sample_and_profile
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.data import Categories, DataInfo, DataSpec, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.defaults.columns import fill_identifier_defaults
 from sparkdl.errors import DataError
@@ -60,7 +59,7 @@ def describe_arrays(
 
     @cache
     def profile() -> ColumnProfile:
-        return profiles.get(field.name) or sample_and_profile(source.rows, field.name)
+        return profiles.get(field.name) or sample_and_profile(source, field.name)
 
     kind = get_logical_type(field.type)
     depth, element = unnest(kind)

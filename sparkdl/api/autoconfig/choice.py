@@ -22,7 +22,7 @@ from sparkdl.tasks.registry import TASKS
 ARRAY_VALID_FRACTION = 0.15
 
 
-class Door(NamedTuple):
+class EntryDefaults(NamedTuple):
     """The inference defaults of one entry point. The entry points differ for backward compatibility.
 
     Attributes:
@@ -51,11 +51,13 @@ class Door(NamedTuple):
     splits_arrays: bool = True
 
 
-COMMAND_LINE = Door(takes_any_type=False, expands_structs=False, follows_shape=False, scales_any_array=True)
-FIT_ON_PATH = Door()
-FIT_ON_FRAME = Door(finds_words=True)
-FIT_ON_MATRIX = Door(finds_words=True, max_table_width=100)  # a wider one more likely holds pixels or embeddings
-ESTIMATOR = Door(
+COMMAND_LINE = EntryDefaults(takes_any_type=False, expands_structs=False, follows_shape=False, scales_any_array=True)
+FIT_ON_PATH = EntryDefaults()
+FIT_ON_FRAME = EntryDefaults(finds_words=True)
+FIT_ON_MATRIX = EntryDefaults(
+    finds_words=True, max_table_width=100
+)  # a wider one more likely holds pixels or embeddings
+ESTIMATOR = EntryDefaults(
     encodes_images=False,
     recognizes_pixels=False,
     max_table_width=MAX_ENTRIES,
@@ -64,13 +66,13 @@ ESTIMATOR = Door(
 )
 
 
-class Situation(NamedTuple):
+class RuleInputs(NamedTuple):
     """The inputs of the rules that choose the default network. `column` and `kind` describe the first feature."""
 
     column: ColumnProfile
     kind: str
     given: Selection
-    door: Door
+    defaults: EntryDefaults
 
     @property
     def holds_words(self) -> bool:
@@ -80,20 +82,20 @@ class Situation(NamedTuple):
     @property
     def is_matrix(self) -> bool:
         """Whether the feature is a flat numeric array that is short enough to be read as tabular columns."""
-        column, kind, given, door = self
-        if kind != "array" or given.shape or (given.has_scaling and door.scaling_keeps_array):
+        column, kind, given, defaults = self
+        if kind != "array" or given.shape or (given.has_scaling and defaults.scaling_keeps_array):
             return False
         has_numbers = not pa.types.is_boolean(get_element_type(column.type))
-        return has_numbers and len(column.shape) == 1 and column.shape[0] <= door.max_table_width
+        return has_numbers and len(column.shape) == 1 and column.shape[0] <= defaults.max_table_width
 
 
 # The first rule that applies names the network, and gives the reason.
-NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
+NETWORK_RULES: tuple[tuple[str, str, Callable[[RuleInputs], object]], ...] = (
     (DEFAULT, "data.columns is set", lambda s: s.given.has_columns),
     ("cnn", "data.image is set", lambda s: s.given.has_image_options),
-    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.door.follows_shape),
-    ("cnn", "the feature holds images", lambda s: s.kind == "image" and not s.door.encodes_images),
-    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels" and s.door.recognizes_pixels),
+    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.defaults.follows_shape),
+    ("cnn", "the feature holds images", lambda s: s.kind == "image" and not s.defaults.encodes_images),
+    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels" and s.defaults.recognizes_pixels),
     ("lstm_classifier", "the feature holds recordings of varying length", lambda s: s.kind == "recording"),
     (DEFAULT, "the feature is a narrow matrix", lambda s: s.is_matrix),
     ("mlp", "the feature is one array", lambda s: s.kind in ("array", "pixels")),
@@ -102,7 +104,7 @@ NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
 
 
 def choose(
-    columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection, door: Door
+    columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection, defaults: EntryDefaults
 ) -> InferredConfig:
     """Choose the configuration for profiled columns. `task` is the label's inferred task, if there is one.
 
@@ -110,29 +112,34 @@ def choose(
         ConfigError: If the network that the user has named cannot read the columns.
         DataError: If a listed feature is unusable, or no column is usable.
     """
-    features, skipped, warnings = select_features(columns, data, given, door.takes_any_type)
+    features, skipped, warnings = select_features(columns, data, given, defaults.takes_any_type)
     by_name = {column.name: column for column in columns}
     first = by_name[next(iter(features))]
-    if door.finds_words and given.network is None and first.words and not (given.declares_array or given.has_columns):
+    if (
+        defaults.finds_words
+        and given.network is None
+        and first.words
+        and not (given.declares_array or given.has_columns)
+    ):
         features = {first.name: {"kind": "sparse_vector", **first.words}} if len(features) == 1 else features
-    situation = Situation(first, features[first.name]["kind"], given, door)
-    default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(situation))
+    inputs = RuleInputs(first, features[first.name]["kind"], given, defaults)
+    default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(inputs))
     unlabeled = given.unlabeled_task
     named = given.task if given.label_kind or unlabeled else None
     if unlabeled is not None:
         features |= unlabeled.suggest_column_kinds(list(features))
         default, reason = unlabeled.network or DEFAULT, f"the task is {unlabeled.name}"
     if named is not None:
-        default, reason = TASKS[named].suggest_network(situation.holds_words) or (default, reason)
+        default, reason = TASKS[named].suggest_network(inputs.holds_words) or (default, reason)
     network = given.network or default
     options: dict[str, Any] = {}
     # Other networks take the columns as they are.
     if network in (DEFAULT, *TABLE_NETWORKS) and not given.has_image_options:
         options["columns"] = _select_declared(features)
     if named is None:
-        options |= _choose_array_options(situation, network, default)
+        options |= _choose_array_options(inputs, network, default)
     else:
-        options["pad"] = situation.kind == "recording"
+        options["pad"] = inputs.kind == "recording"
     return InferredConfig(
         data,
         features,
@@ -153,14 +160,14 @@ def _select_declared(features: Kinds) -> Kinds:
     return {name: kind for name, kind in features.items() if kind.keys() & {"length", "encoder", "size"}}
 
 
-def _choose_array_options(situation: Situation, network: str, default: str) -> Mapping[str, Any]:
+def _choose_array_options(inputs: RuleInputs, network: str, default: str) -> Mapping[str, Any]:
     """Return the `DataSpec` options for the padding, the scaling and the validation split of a single array feature."""
-    column, kind, given, door = situation
+    column, kind, given, defaults = inputs
     if kind == "recording":
         return {"pad": network in ("mlp", default)}
     is_array = kind == "array" and not given.has_columns
     is_for_mlp = network == "mlp" and (kind == "array" or default == "mlp")
-    if not (is_for_mlp or (is_array and door.scales_any_array)):
+    if not (is_for_mlp or (is_array and defaults.scales_any_array)):
         return {}
     options: dict[str, Any] = {}
     if column.pixel_scale and given.reads_contents and not given.has_scaling:
@@ -168,8 +175,8 @@ def _choose_array_options(situation: Situation, network: str, default: str) -> M
         mean, std = (float(f"{value:.3g}") for value in column.pixel_scale)
         channels = given.shape[-1] if len(given.shape) > 1 else 1
         options = {"mean": [mean] * channels, "std": [std] * channels}
-    elif door.scales_any_array or not given.has_scaling:
+    elif defaults.scales_any_array or not given.has_scaling:
         options["standardize"] = True
-    if door.splits_arrays and not given.has_split:
+    if defaults.splits_arrays and not given.has_split:
         options["valid_fraction"] = ARRAY_VALID_FRACTION
     return options

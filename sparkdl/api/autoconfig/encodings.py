@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.api.autoconfig.profile import DENSITY_ROWS, measure_word_vectors
-from sparkdl.api.sources import Detect, Source, get_file_formats
+from sparkdl.api.sources import Detect
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import Category, DataSpec, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
@@ -22,6 +22,7 @@ from sparkdl.data.io.periods import find_period_starts, get_period
 from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, count_declared_entries, get_attributes_by_type
+from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
@@ -75,7 +76,7 @@ def infer_column_kinds(
         return spec
     strings = [f.name for f in fields if is_text(get_logical_type(f.type)) and not pa.types.is_dictionary(f.type)]
     floats = [f.name for f in fields if pa.types.is_floating(f.type) and IDENTIFIER_NAME.search(f.name)]
-    sample = source.sample([*strings, *floats])
+    sample = source.sample_values([*strings, *floats])
     kinds: dict[str, Kind] = {name: Category() for name in floats if _holds_whole_numbers(sample[name])}
     guessed = set(kinds)
     if marks_ambiguous:
@@ -92,7 +93,7 @@ def infer_column_kinds(
         kinds |= {} if kind is None else {name: kind}
     ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]
     # The reader of a text file has already guessed which of its strings are times.
-    formats = get_file_formats(source.rows)
+    formats = source.get_file_formats()
     times = [f.name for f in fields if formats.get(f.name) in TIME_FORMATS]
     forgiven = {*kinds, *times} if spec.reading.forgives_guesses else set()
     lenient = [name for name in spec.features if name in spec.lenient or name in forgiven]
@@ -107,7 +108,7 @@ def _guess_string_kinds(
     others = [name for name in sample if reads_units and name not in plain]
     units = {name: unit for name in others if (unit := choose_unit(name, sample[name], spec.missing))}
     numbers = spec.numbers
-    if reads_units and DECIMAL_COMMA in get_file_formats(source.rows).values() and not (numbers and numbers.format):
+    if reads_units and DECIMAL_COMMA in source.get_file_formats().values() and not (numbers and numbers.format):
         numbers = replace(numbers or Number(), format="decimal-comma")
     examined = source.examine_strings([*plain, *units], spec.missing, units) if plain or units else {}
     for name in sample:
@@ -158,7 +159,7 @@ def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
         return spec
     if not any(is_text(get_logical_type(field.type)) for field in source.get_fields([spec.label])):
         return spec
-    return replace(spec, label_unit=find_label_unit(source.sample([spec.label])[spec.label], spec.missing))
+    return replace(spec, label_unit=find_label_unit(source.sample_values([spec.label])[spec.label], spec.missing))
 
 
 def _describe_periods(frequency: str) -> Time:

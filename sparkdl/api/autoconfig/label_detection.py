@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,26 +18,23 @@ import pyarrow as pa
 from sparkdl.api.autoconfig.files import find_file_content
 from sparkdl.api.autoconfig.lists import profile_lists
 from sparkdl.api.autoconfig.look_alikes import are_attributes, are_numbered_tags
-from sparkdl.api.autoconfig.opening import open_rows
-from sparkdl.api.autoconfig.sampling import read_sample
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.autoconfig.tag_forms import decode_lists, find_annotated_text, find_word_column
-from sparkdl.api.sources import _open_source, is_spark_frame
 from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss, resolve_position_loss
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
 from sparkdl.data import DataSpec
-from sparkdl.data.conventions.word_rows import list_sentence_names
+from sparkdl.data.conventions.word_rows import are_words, list_sentence_names
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_binary_type, is_list, is_number, is_text
-from sparkdl.data.io.files import find_format
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
-from sparkdl.data.names import match_batch
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import find_file_format
 from sparkdl.data.spec import GENERATION, REPLACED_TASKS, SEGMENTATION, TAGGING, require_built_in_task
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import measure_multi_hot, repeat_items
@@ -81,6 +77,17 @@ def detect_task(
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
 
 
+def read_labelled_sample(source: Source, spec: DataSpec, features: Sequence[str], given: Selection) -> pa.Table:
+    """Sample the features and the labels. If the labels may tag single words, also sample any ids of sentences."""
+    names = [*features, *spec.label_columns]
+    sample = source.read_sample(names)
+    sentences = [name for name in list_sentence_names(source.column_names) if name not in names]
+    texts = (sample[n] for n in features if n in sample.column_names and is_text(get_logical_type(sample[n].type)))
+    if sentences and _may_tag(spec, given) and any(are_words(each.drop_null().to_pylist()) for each in texts):
+        return source.read_sample([*names, *sentences])
+    return sample
+
+
 def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
     """Return the columns by which a one-word-per-line file may be read as sentences, or None to read it as a table."""
     if len(given.features) > 1 or given.has_row_labels or not _may_tag(spec, given):
@@ -89,16 +96,16 @@ def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
 
 
 def add_detected_task(
-    data: Any, spec: DataSpec, loss: Any, network: str | None, plan: CheckpointPlan | None
+    source: Source, spec: DataSpec, loss: Any, network: str | None, plan: CheckpointPlan | None
 ) -> DataSpec:
     """Add the task that the short form of `fit` would detect to a spec with one explicit feature."""
     given = Selection(spec.features, network=network).keep_to_version(spec)
     is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
     # The outputs of the user's own network decide its task.
-    if not (is_open and network and data is not None and request_tags(spec, given) and takes_classes(loss)):
+    if not (is_open and network and source.data is not None and request_tags(spec, given) and takes_classes(loss)):
         return spec
     resumed = given.keep_to(read_resumed_settings(plan))
-    sample = None if resumed.reads_label_lists else _read_texts_and_labels(data, spec, resumed)
+    sample = None if resumed.reads_label_lists else _read_texts_and_labels(source, spec, resumed)
     if sample is None:
         return spec
     given = given._replace(task=None if loss is None else "classification")
@@ -106,23 +113,18 @@ def add_detected_task(
     return spec if task == given.task else replace(spec, task=task)
 
 
-def _read_texts_and_labels(data: Any, spec: DataSpec, given: Selection) -> pa.Table | None:
+def _read_texts_and_labels(source: Source, spec: DataSpec, given: Selection) -> pa.Table | None:
     """Sample the feature and the label, or return None if the column types rule out a detected task."""
     names = [*spec.features, spec.label_name]
-    feature, label = (_find_type(data, name) for name in names)
+    feature, label = (_find_type(source, name) for name in names)
     has_words = pa.types.is_null(feature) or is_text(unnest(feature)[1])
     if spec.image != "none" or not (has_words or (is_list(feature) and is_list(label))):
         return None
     if is_number(label) and given.network == DEFAULT:
         return None
     with suppress(DataError):  # reported when the rows are read
-        rows = open_rows(data, spec, spec.features, (), request_tags(spec, given)).rows
-        if is_spark_frame(rows):
-            from sparkdl.data.spark.columns import quote_column
-
-            kept = {*names, *list_sentence_names(rows.columns)}
-            rows = rows.select(*(quote_column(name).alias(name) for name in rows.columns if name in kept))
-        sample = match_batch(read_sample(rows, spec.label_columns), names)
+        source = source.open_candidates(spec, spec.features, (), request_tags(spec, given))
+        sample = read_labelled_sample(source, spec, spec.features, given)
         return sample if len(sample) and all(sample.column_names.count(name) == 1 for name in names) else None
     return None
 
@@ -216,7 +218,7 @@ class LabelChoice(NamedTuple):
     network: str | None = None
 
 
-def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice:
+def resolve_label(source: Source, spec: DataSpec, loss: Any, net: Any) -> LabelChoice:
     """Choose segmentation or tagging if the label has a class per position.
 
     Raises:
@@ -225,21 +227,21 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
     if isinstance(loss, PerPosition):
         task = SEGMENTATION if isinstance(loss, PerPixel) else TAGGING
         require_built_in_task(task)
-        return resolve_label(data, replace(spec, task=task), loss.loss, net)
+        return resolve_label(source, replace(spec, task=task), loss.loss, net)
     is_foreign = is_foreign_loss(loss)
     if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
-        return resolve_label(data, spec, convert_pixel_loss(loss), net)
+        return resolve_label(source, spec, convert_pixel_loss(loss), net)
     is_open = spec.task_name is None and not rules_out_classes(spec)
     if is_open and len(spec.features) == len(spec.label_columns) == 1:
-        kind = _find_type(data, spec.label_name)
+        kind = _find_type(source, spec.label_name)
         has_files = is_binary_type(kind) or is_file_struct_type(kind)
         # A function receives nested lists as they are, and so does a module that computes its own loss.
         takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
         if is_lightning_module(net) and unnest(kind)[0] > 1:
-            takes_lists = takes_lists or (loss is None and not _holds_integer_matrix(data, spec))
+            takes_lists = takes_lists or (loss is None and not _holds_integer_matrix(source, spec))
         if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
             spec = replace(spec, task=SEGMENTATION)
-        elif is_list(kind) and not takes_lists and _expects_steps(data, spec, kind, loss, net):
+        elif is_list(kind) and not takes_lists and _expects_steps(source, spec, kind, loss, net):
             spec = replace(spec, task=TAGGING)
         require_built_in_task(spec.task_name)
     if not spec.label_position:
@@ -247,7 +249,7 @@ def resolve_label(data: Any, spec: DataSpec, loss: Any, net: Any) -> LabelChoice
     if spec.has_masks and _may_be_module(net):  # whose import converts the loss
         return LabelChoice(spec, loss)
     loss = resolve_position_loss(spec, loss)
-    reads_words = is_text(unnest(_find_type(data, spec.features[0]))[1])
+    reads_words = is_text(unnest(_find_type(source, spec.features[0]))[1])
     network, _ = TASKS[str(spec.task_name)].suggest_network(reads_words) or (None, "")
     return LabelChoice(spec, loss, network)
 
@@ -257,13 +259,13 @@ def resolve_mask_loss(spec: DataSpec, loss: Any) -> Any:
     return resolve_position_loss(spec, loss) if spec.has_masks else loss
 
 
-def _expects_steps(data: Any, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
+def _expects_steps(source: Source, spec: DataSpec, label: pa.DataType, loss: Loss | None, net: Any) -> bool:
     """Return whether label lists must hold one class per step of the feature, instead of a multi-label set."""
     name = name_network(net)
     could_be_tags = loss is None and is_text(label.value_type) and not names_pretrained_model(name)
     if could_be_tags or is_torch_module(net) or pa.types.is_floating(label.value_type):
         return False
-    depth, element = unnest(_find_type(data, spec.features[0]))
+    depth, element = unnest(_find_type(source, spec.features[0]))
     if name in SEQUENCE_NETWORKS or names_pretrained_model(name):
         return depth > 0
     is_vector = depth == 1 and pa.types.is_floating(element)
@@ -282,9 +284,9 @@ def _may_be_module(net: Any) -> bool:
     return net is not None and not isinstance(net, Layer) and name_network(net) is None
 
 
-def _holds_integer_matrix(data: Any, spec: DataSpec) -> bool:
+def _holds_integer_matrix(source: Source, spec: DataSpec) -> bool:
     """Return whether the first label can be a mask (H, W), which may be stored as floats or with a channel axis."""
-    row = _open_source(data, None, spec, info=None, labels=None, preprocess=None).read_first_row([spec.label_name])
+    row = source.select(spec).read_first_row([spec.label_name])
     try:
         label = np.array(row.get(spec.label_name), float)
     except ValueError:  # the lists differ in length, or hold text
@@ -292,11 +294,10 @@ def _holds_integer_matrix(data: Any, spec: DataSpec) -> bool:
     return (label.ndim == 2 or label.squeeze().ndim == 2) and not (label % 1 > 0).any()
 
 
-def _find_type(data: Any, name: str) -> pa.DataType:
+def _find_type(source: Source, name: str) -> pa.DataType:
     """Return a column's type, or the null type if the column is missing or finding it would parse text files."""
     with suppress(DataError):  # reported when the rows are read
-        if data is not None and not (isinstance(data, str | os.PathLike) and find_format(data) in TEXT_FORMATS):
-            source = _open_source(data, None, DataSpec((name,)), info=None, labels=None, preprocess=None)
-            for field in source.get_fields([name]):
+        if source.data is not None and find_file_format(source) not in TEXT_FORMATS:
+            for field in source.select(DataSpec((name,))).get_fields([name]):
                 return get_logical_type(field.type)
     return pa.null()

@@ -48,7 +48,7 @@ def infer_task(
     if is_list(dtype) and pa.types.is_integer(dtype.value_type) and family is None:
         has_tags = _are_integer_tags(next(iter(batches), ()))
     if is_text(dtype) and not has_several_columns and family is None and spec.label not in spec.text:
-        labels = _collect_strings(batches)
+        labels = collect_distinct(batches, MAX_TEXT_LABELS)
         are_spaced_tags = weigh_spaces(labels) == Evidence.CLEAR
         parts = split_numbers_and_words(labels)
         if count_rows and (are_spaced_tags or parts) and are_class_names(labels, count_rows):
@@ -84,11 +84,12 @@ def _are_integer_tags(labels: Iterable[Sequence[Any] | None]) -> bool:
     return are_sets and is_varying and len(values) >= COMBINATIONS_PER_TAG * len(set(values))
 
 
-def _collect_strings(batches: Iterable[Sequence[Any]]) -> set[str]:
-    labels: set[str] = set()
+def collect_distinct(batches: Iterable[Sequence[Any]], enough: int) -> set[Any]:
+    """Return the distinct labels in `batches`, without reading further once there are `enough`."""
+    labels: set[Any] = set()
     for batch in batches:
-        labels.update(value for value in batch if value is not None)
-        if len(labels) >= MAX_TEXT_LABELS:
+        labels.update(batch)
+        if len(labels) >= enough:
             break
     return labels
 

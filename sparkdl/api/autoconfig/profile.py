@@ -20,6 +20,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
+from sparkdl.data.source.base import Source
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
@@ -35,7 +36,7 @@ from sparkdl.data.tabular.string_columns import (
     examine_strings,
     is_formatted,
 )
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text.words import count_words
 from sparkdl.errors import DataError
@@ -46,6 +47,8 @@ MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost
 DENSITY_ROWS = 10
 LONGEST_TEXTS = 10
 MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
+FEW_ROWS = 32
+SAMPLE_BYTES = 32 << 20
 MAX_KEY_COLUMNS = 3
 MIN_COLLISIONS = 5  # that chance would cause among columns that are no key
 FILE_METADATA = ("path", "modificationTime", "length")  # the columns of Spark's binaryFile source beside `content`
@@ -107,7 +110,7 @@ class ColumnProfile:
 def profile_columns(sample: pa.Table, names: Sequence[str], rows: Any, path: str = "") -> tuple[ColumnProfile, ...]:
     """Profile the named columns of a sample of `rows`. File names are looked up beside the table at `path`."""
     columns = [profile_column(name, sample[name], rows, path) for name in names]
-    if {*FILE_METADATA, "content"} <= {*sample.column_names}:
+    if {*FILE_METADATA, "content"} <= {*rows.schema.names}:
         columns = [replace(c, holds="file metadata") if c.name in FILE_METADATA else c for c in columns]
     parts = [column.name for column in columns if column.kind != "text" and _is_discrete(column.type)]
     if _form_key(sample.select(parts)):
@@ -146,6 +149,18 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         may_hold_codes=_may_hold_codes(name, sample),
         spells_chats=is_text(dtype) and any(map(parse_chat, values.drop_null()[:1].to_pylist())),
     )
+
+
+def sample_and_profile(source: Source, name: str) -> ColumnProfile:
+    """Profile one column from a few rows, or from up to SAMPLE_BYTES of rows if a few are not enough."""
+    sample = source.read_sample([name], FEW_ROWS)[name]
+    column = profile_column(name, sample, source.rows)
+    count = min(SAMPLE_ROWS, FEW_ROWS * SAMPLE_BYTES // max(sample.nbytes, 1))
+    may_be_pixels = len(column.shape) == 1 and column.shape[0] > MAX_ENTRIES
+    needs_more = may_be_pixels or column.holds in ("values", "recording", "tokens")
+    if not needs_more or min(count, len(sample) + 1) <= FEW_ROWS:
+        return column
+    return profile_column(name, source.read_sample([name], count)[name], source.rows)
 
 
 def _count_most_words(texts: pa.Array) -> int:

@@ -11,16 +11,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._text import format_names, match_name
-from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
-from sparkdl.api.autoconfig.choice import choose
+from sparkdl.api.autoconfig.choice import FIT_ON_FRAME, FIT_ON_MATRIX, FIT_ON_PATH, choose
+from sparkdl.api.autoconfig.folders import open_folder, select_split
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.label_detection import request_tags
-from sparkdl.api.autoconfig.opening import open_folder, open_rows, select_split
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, OWN_TASK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
-from sparkdl.api.frames import is_instance, is_rdd
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import supervise
 from sparkdl.api.training.display import title_network
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
@@ -33,10 +30,15 @@ from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pre
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
 from sparkdl.data.schema import advise_on_header
+from sparkdl.data.source.array_pairs import FEATURES
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.frames import is_instance
+from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
 from sparkdl.data.spec import REPLACED_TASKS, TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
-from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
+from sparkdl.defaults.sources import STORED_MODEL, Decision
+from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
@@ -56,7 +58,7 @@ from sparkdl.tasks.registry import (
 
 log = logging.getLogger(__name__)
 
-INFERRED = Source("inferred from the data", choose.__module__)
+INFERRED = RuleSource("inferred from the data", choose.__module__)
 CREDITED = ("features", "label", "standardize", "mean", "std", "pad", "valid_fraction")
 WEIGHT_NAME = re.compile(r"(?i)imagenet\w*|default|pretrained")  # as Keras and torchvision take them
 ROLES = ("features", "label", "task", "weight", "valid_column", "text", "defaults_version")
@@ -75,7 +77,7 @@ class Call(NamedTuple):
         test: The test split of the folder in `data`, if any.
     """
 
-    data: Any
+    data: Source
     net: Any
     spec: DataSpec
     loss: Any
@@ -87,7 +89,7 @@ class Call(NamedTuple):
     test: Any = None
 
 
-class Wishes(NamedTuple):
+class GivenArguments(NamedTuple):
     """The arguments of `fit` that control inference.
 
     Attributes:
@@ -105,40 +107,43 @@ class Wishes(NamedTuple):
     read_settings: Callable[[], Mapping[str, Any]]
 
 
-def complete_call(data: Any, valid: Any, wishes: Wishes) -> Call:
+def complete_call(data: Source, valid: Any, passed: GivenArguments) -> Call:
     """Fill in the omitted arguments of `fit`, from the model in `weights` or else from the data.
 
     Raises:
         ConfigError: If the label is missing, or a keyword conflicts with `spec`.
         DataError: If a named column is missing, or no column can be a feature.
     """
-    if isinstance(wishes.net, DataSpec | HistorySpec) and wishes.spec is None:
-        wishes = wishes._replace(net=None, spec=wishes.net)
-    net, spec = wishes[:2]
-    _check_network(net, has_label=spec is not None or "label" in wishes.columns or is_array_pair(data))
-    if isinstance(wishes.weights, str) and WEIGHT_NAME.fullmatch(wishes.weights) and not os.path.exists(wishes.weights):
-        raise ConfigError(f"weights must be a model or its path; got {wishes.weights!r}. Write {PRETRAINED_HINT}.")
+    if isinstance(passed.net, DataSpec | HistorySpec) and passed.spec is None:
+        passed = passed._replace(net=None, spec=passed.net)
+    net, spec = passed[:2]
+    _check_network(net, has_label=spec is not None or "label" in passed.columns or data.is_matrix)
+    if isinstance(passed.weights, str) and WEIGHT_NAME.fullmatch(passed.weights) and not os.path.exists(passed.weights):
+        raise ConfigError(f"weights must be a model or its path; got {passed.weights!r}. Write {PRETRAINED_HINT}.")
     has_task = net is not None and name_network(FitSettings(net).net) in NETWORK_TASKS
-    is_described = spec is not None or wishes.columns or wishes.weights is not None or has_task
-    is_path = isinstance(data, str | os.PathLike)
+    is_described = spec is not None or passed.columns or passed.weights is not None or has_task
+    is_path = data.path is not None
     options = spec.to_dict() if is_path and isinstance(spec, DataSpec) else spec
-    named = {**options, **wishes.columns} if isinstance(options, Mapping) else wishes.columns
-    folder = open_folder(data, _list_names(named.get("label", ())), is_required=not is_described) if is_path else None
+    named = {**options, **passed.columns} if isinstance(options, Mapping) else passed.columns
+    labels = _list_names(named.get("label", ()))
+    folder = open_folder(data.data, labels, is_required=not is_described) if is_path else None
     if folder is None:
-        return _complete_arguments(data, wishes, valid is not None, {})._replace(valid=valid)
+        return _complete_arguments(data, passed, valid is not None, {})._replace(valid=valid)
     if valid is None and named.keys().isdisjoint(SPLIT_KEYS):
-        valid = select_split(data, folder.valid)
+        valid = select_split(data.data, folder.valid)
     elif folder.valid:
         log.warning("%s is not used, because the call names other validation rows", redact(folder.valid))
     implied = {"label": folder.label, "task": folder.task, "features": folder.features} if folder.label else {}
-    call = _complete_arguments(select_split(data, folder.train), wishes, valid is not None, implied)
+    call = _complete_arguments(open_source(select_split(data.data, folder.train)), passed, valid is not None, implied)
     choices = [f"data: {folder.description}", *call.choices]
-    return call._replace(valid=valid, test=select_split(data, folder.test), choices=choices)
+    return call._replace(valid=valid, test=select_split(data.data, folder.test), choices=choices)
 
 
-def _complete_arguments(data: Any, wishes: Wishes, has_validation_set: bool, implied: Mapping[str, Any]) -> Call:
+def _complete_arguments(
+    data: Source, passed: GivenArguments, has_validation_set: bool, implied: Mapping[str, Any]
+) -> Call:
     """Complete the network, the spec and the loss. `implied` holds the spec options that a folder layout implies."""
-    net, spec, keywords, exclude, loss, classes, weights, read_settings = wishes
+    net, spec, keywords, exclude, loss, classes, weights, read_settings = passed
     excluded = [] if exclude is None else _list_names(exclude)
     names_features = spec is not None and (not isinstance(spec, Mapping) or "features" in spec)
     if spec is not None and names_features and not keywords and not excluded:
@@ -216,7 +221,7 @@ def _merge_keywords(spec: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _continue_model(
-    data: Any,
+    data: Source,
     net: Any,
     options: dict[str, Any],
     excluded: Sequence[str],
@@ -240,7 +245,7 @@ def _continue_model(
 
 
 def _infer_call(
-    data: Any, net: Any, options: dict[str, Any], given: Selection, loss: Any, implied: Mapping[str, Any]
+    data: Source, net: Any, options: dict[str, Any], given: Selection, loss: Any, implied: Mapping[str, Any]
 ) -> Call:
     """Infer the omitted arguments from a sample and the distinct labels. `implied` holds a folder's spec options."""
     network = None if net is None else name_network(FitSettings(net).net) or OWN_NETWORK
@@ -249,7 +254,7 @@ def _infer_call(
     draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
     task = OWN_TASK if draft.replaces_task and "task" in options else arguments.get("task")
-    if task is None and (loss is not None or _is_categorical(data, draft.label)):
+    if task is None and (loss is not None or is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
     features = draft.features if "features" in arguments else ()
     given = given.add_options(arguments)._replace(features=features, task=task, network=network)
@@ -257,16 +262,21 @@ def _infer_call(
     may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
     if may_be_module or takes_values(resolve_component("loss", loss)):
         given = given._replace(reads_label_lists=True)
-    opened = open_rows(data, draft, features, given.exclude, request_tags(draft, given))
+    source = open_draft(data, draft, None if features else given.exclude)
+    vectors = list_spark_vectors(source) - {*given.exclude, *draft.label_columns}
+    if FEATURES in vectors and not features:  # in Spark ML, the other columns are inputs of its stages
+        given = given._replace(features=[FEATURES])
+    is_matrix = data.is_matrix or (vectors and vectors.issuperset(given.features))
+    defaults = FIT_ON_MATRIX if is_matrix else FIT_ON_PATH if source.path else FIT_ON_FRAME
+    candidates = source.open_candidates(draft, given.features, given.exclude, request_tags(draft, given))
     if lacks_label(draft):
-        names = opened.rows.schema.names
+        names = candidates.column_names
         raise ConfigError(
             f"fit needs the column to predict; got no label. Pass label=..., with one of "
-            f"{format_names(names)}.{advise_on_header((), names) if opened.path else ''}"
+            f"{format_names(names)}.{advise_on_header((), names) if source.path else ''}"
         )
-    given = given._replace(features=opened.features)
-    with supervise(opened.rows):
-        inferred, hints = infer_config(opened.rows, DataConfig(draft, opened.path), given, opened.door)
+    with source.supervise():
+        inferred, hints = infer_config(candidates, DataConfig(draft, source.path or ""), given, defaults)
     chosen = inferred.spec_arguments
     if "task" in chosen and not given.has_row_labels:  # a spec or the classes only imply classification
         arguments["task"] = chosen["task"]
@@ -275,7 +285,7 @@ def _infer_call(
     default_loss: Any = None if spec.task_name else inferred.loss
     if default_loss and network == OWN_NETWORK:
         default_loss = inferred.fallback_loss or default_loss
-    call = Call(opened.data, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
+    call = Call(source, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
     call = call._replace(
         hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,
         keeps_recipe=_has_recipe(network or inferred.network),
@@ -288,12 +298,9 @@ def _has_recipe(network: str | None) -> bool:
     return network in ZOO and network != DEFAULT
 
 
-def _imply_options(data: Any, network: str | None, loss: Any, implied: Mapping[str, Any]) -> dict[str, Any]:
+def _imply_options(data: Source, network: str | None, loss: Any, implied: Mapping[str, Any]) -> dict[str, Any]:
     """Return the label and the task, as far as the form of the data or the network implies them."""
     options = dict(implied)
-    if is_array_pair(data):
-        labels = name_labels(data[1])
-        options["label"] = labels[0] if len(labels) == 1 else labels
     if network is not None and network in NETWORK_TASKS:
         options["task"] = NETWORK_TASKS[network].name
     elif network in PIXEL_NETWORKS and loss is None:
@@ -302,17 +309,13 @@ def _imply_options(data: Any, network: str | None, loss: Any, implied: Mapping[s
         own := choose_model_task(DataSpec((FEATURES,)), str(network), {}).task_name
     ):
         options["task"] = own
-    if is_rdd(data) and options.get("task") not in {*UNLABELED_TASKS} - REPLACED_TASKS:
-        options["label"] = LABEL
+    if label := imply_label(data, options.get("task") not in {*UNLABELED_TASKS} - REPLACED_TASKS):
+        options["label"] = label
     return options
 
 
-def _is_categorical(data: Any, label: object) -> bool:
-    return is_instance(data, "pandas", "DataFrame") and str(data.dtypes.get(label)) == "category"
-
-
 def _explain(
-    call: Call, source: Source, options: Mapping[str, Any], net: Any, loss: Any, skipped: Iterable[str]
+    call: Call, source: RuleSource, options: Mapping[str, Any], net: Any, loss: Any, skipped: Iterable[str]
 ) -> Call:
     """Describe the choices of a call, and credit `source` with those that the user's arguments have left open."""
     spec = call.spec

@@ -11,7 +11,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.frames import convert_training_frame, is_instance
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.api.torch.modules import (
     _check_feature,
@@ -24,6 +23,8 @@ from sparkdl.api.training.columns import Column, describe_columns
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.data import DataInfo, DataSpec, Number, PaddedTensor, Preprocess, TableEncoder
 from sparkdl.data.io.arrow import get_logical_type
+from sparkdl.data.source.frames import is_instance
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import decode_like_torchvision
 from sparkdl.data.stats.finalize import build_channel_normalizer
 from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
@@ -86,7 +87,7 @@ def _convert_example(example: Any, spec: DataSpec) -> Any:
         example = example.numpy(force=True)
     elif isinstance(example, Mapping | list):
         example = convert_dicts_to_dataframe(example)
-    return convert_training_frame(example, spec)
+    return open_source(example, spec)
 
 
 def _assume_column(name: str, spec: DataSpec, guess: Argument) -> Column:

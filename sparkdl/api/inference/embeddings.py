@@ -9,10 +9,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.frames import convert_like
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.sources import is_spark_frame
+from sparkdl.data.source.frames import convert_like, is_spark_frame
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import find_column_encoders

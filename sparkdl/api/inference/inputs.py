@@ -13,10 +13,8 @@ import pyarrow as pa
 
 from sparkdl._images import encode_png
 from sparkdl._typing import Array
-from sparkdl.api.array_pairs import convert_features
-from sparkdl.api.frames import ArrowStream, convert_frame, is_instance, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
-from sparkdl.api.sources import is_spark_frame, read_rows
+from sparkdl.api.sources import read_rows
 from sparkdl.data import Categories, Chat, DataInfo, PaddedTensor, Tensor, Text
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.in_memory import is_vector
@@ -24,6 +22,8 @@ from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import get_members, match_row
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.source.array_pairs import convert_features
+from sparkdl.data.source.frames import ArrowStream, convert_frame, is_instance, is_rdd, is_spark_frame
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError

@@ -9,17 +9,16 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
 
 from sparkdl._text import format_names, format_table, mark_macro
 from sparkdl._typing import Array, Label
-from sparkdl.api.frames import convert_frame
 from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.api.inspection.evaluate import drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
 from sparkdl.api.model import TrainedModel, load
-from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.dashboard.card import render_comparison
+from sparkdl.data.source.frames import convert_frame
+from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import MetricSet
 from sparkdl.train.callbacks.monitor import HIGHER_IS_BETTER, LOWER_IS_BETTER, get_metric_direction
@@ -131,7 +130,7 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     evaluator = MultiModelEvaluator.from_models(loaded, (*wanted, *last), first.data.evaluation_spec, "compare")
     # Rows that look equal to the first model may differ in the features of another.
     evaluator = replace(evaluator, separates_copies=True)
-    ((buckets, _, unknown),) = evaluator.evaluate_tables([_read_examples(loaded, data, evaluator.columns)])
+    ((buckets, _, unknown),) = evaluator.evaluate_tables([_read_examples(loaded, data)])
     if not buckets[0, :, 1].any():
         raise DataError(f"compare needs known labels; got none, and {unknown:,} others. Spell them as in training.")
     totals = dict(zip(named, buckets.sum(axis=1), strict=True))
@@ -176,22 +175,12 @@ def _check_comparable(first: TrainedModel, model: TrainedModel) -> None:
         raise ConfigError(f"Compared models must share the task, and the targets or a class; got {got}. Call evaluate.")
 
 
-def _read_examples(models: Sequence[TrainedModel], data: Any, names: Sequence[str]) -> Any:
-    """Return the test examples with the input columns `names` of all models, as a Spark DataFrame or an Arrow table."""
+def _read_examples(models: Sequence[TrainedModel], data: Any) -> Any:
+    """Return the test examples with the input columns of all models, as a Spark DataFrame or an Arrow table."""
     first = models[0]
     examples = first._task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
-    if is_spark_frame(examples):
-        from sparkdl.api.inference.spark import rename_inputs_to_training_names
-
-        for model in models:
-            examples = drop_null_rows(rename_inputs_to_training_names(examples, model.data, names), model.data)
-        return examples
-    columns: dict[str, Any] = {}
-    for model in reversed(models):
-        if batches := list(read_rows(examples, model.data, labelled=True)):
-            table = pa.Table.from_batches(batches)
-            columns |= zip(table.column_names, table.columns, strict=True)
-    return functools.reduce(drop_null_rows, [model.data for model in models], pa.table(columns))
+    infos = [model.data for model in models]
+    return functools.reduce(drop_null_rows, infos, open_source(examples).read_for(infos))
 
 
 def _compute_metrics(metric_set: MetricSet, sums: Array) -> dict[str, float]:

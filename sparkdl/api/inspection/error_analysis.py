@@ -6,7 +6,6 @@ import base64
 import math
 import struct
 import zlib
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -14,10 +13,9 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.sources import is_spark_frame, read_rows
+from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
 from sparkdl.nn.transforms.channel_order import takes_channels_first
-from sparkdl.versions import to_arrow
 
 # size of the sample, counting network inputs and outputs
 MAX_ROWS = 20_000
@@ -35,49 +33,10 @@ def sample_rows(scorer: Scorer, data: Any, *, most: int = MAX_ROWS) -> pa.Table:
     limit = max(1, min(most, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
     if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
         limit = min(limit, 2 * batch_rows)
-    if is_spark_frame(data):
-        from sparkdl.api.inference.spark import rename_inputs_to_training_names
-        from sparkdl.data.spark.columns import select_columns_as_arrays, split_arrays_into_columns
-        from sparkdl.spark.waits import watch_jobs
-
-        columns, groups = select_columns_as_arrays(
-            rename_inputs_to_training_names(data, scorer.data, spec.required_columns), spec.required_columns
-        )
-        with watch_jobs(data.sparkSession, "sample the data"):
-            count = columns.count()
-            table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
-        batches = [
-            split_arrays_into_columns(batch, spec.required_columns, groups)
-            for batch in table.combine_chunks().to_batches()
-        ]
-    else:
-        batches = list(_reservoir_sample_rows(read_rows(data, scorer.data, labelled=True), limit))
+    batches = open_source(data).select(spec, scorer.data).sample_uniformly(spec.required_columns, limit)
     if not sum(batch.num_rows for batch in batches):
         raise DataError("The report requires at least one labelled row; the data has no rows.")
     return pa.Table.from_batches(batches)
-
-
-def _reservoir_sample_rows(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator[pa.RecordBatch]:
-    """Sample up to `limit` rows uniformly, keeping about twice that number in memory."""
-    rng = np.random.default_rng(0)
-    kept = list[pa.RecordBatch]()
-    keys = np.empty(0)
-    for batch in batches:
-        kept = [*kept, batch]
-        keys = np.append(keys, rng.random(batch.num_rows))
-        if len(keys) > 2 * limit:
-            kept, keys = _keep_rows_with_smallest_keys(kept, keys, limit)
-    yield from _keep_rows_with_smallest_keys(kept, keys, limit)[0] if len(keys) > limit else kept
-
-
-def _keep_rows_with_smallest_keys(
-    batches: list[pa.RecordBatch], random_keys: Array, limit: int
-) -> tuple[list[pa.RecordBatch], Array]:
-    """Keep the `limit` rows with the smallest random sampling keys, in order. Return the rows and their keys."""
-    positions = np.sort(np.argpartition(random_keys, limit)[:limit])
-    return pa.Table.from_batches(batches).take(pa.array(positions)).combine_chunks().to_batches(), random_keys[
-        positions
-    ]
 
 
 def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:

@@ -10,15 +10,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
 
 from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
-from sparkdl.api.sources import is_spark_frame, materialize_shards, read_rows
+from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.copies import has_clusters
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, LabelMap, Placement, ShardHandle, ShardReader
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
@@ -77,15 +77,7 @@ def drop_null_rows(rows: Any, info: DataInfo) -> Any:
     """Drop the rows whose inputs are all null, for which a text model from `from_pretrained` predicts nothing."""
     if not is_finished(info) or any(encoder.modality != "text" for encoder in info.encoders.values()):
         return rows
-    if is_spark_frame(rows):
-        from sparkdl.data.spark.columns import match_columns, quote_name
-
-        rows = match_columns(rows, info.spec.features)
-        return rows.dropna("all", subset=[quote_name(name) for name in info.spec.features if name in rows.columns])
-    batches = list(read_rows(rows, info, labelled=True))
-    table = pa.Table.from_batches(batches) if batches else pa.table({})
-    masks = [table[name].is_valid() for name in info.spec.features if name in table.column_names]
-    return table.filter(np.any(masks, axis=0)) if masks and not np.all(masks) else rows
+    return open_source(rows).select(info.evaluation_spec, info).drop_null_rows(info.spec.features)
 
 
 def _sum_over_examples(
@@ -95,18 +87,13 @@ def _sum_over_examples(
     spec = info.evaluation_spec
     if scorer.model.loss.compared_rows:
         workers = 1  # the boundaries of further shards would change which rows are compared
-    if is_spark_frame(data):
-        from sparkdl.api.inference.spark import rename_inputs_to_training_names
-        from sparkdl.data.spark.parallelism import count_evaluation_tasks
-
-        data = rename_inputs_to_training_names(data, info, spec.required_columns)
-        row_operations = scorer.model.net.estimate_cost(scorer.model.in_shape).work
-        workers = workers or count_evaluation_tasks(data, spec, row_operations)
+    source = open_source(data)
+    workers = workers or source.count_evaluation_tasks(info, scorer.model.net.estimate_cost(scorer.model.in_shape).work)
     labels = info.labels and replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = len(info.classes)
     with ExitStack() as stack:
         backend, shards = stack.enter_context(
-            materialize_shards(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info)
+            materialize_shards(source, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info)
         )
         if separates_copies and has_clusters(shards, backend):
             placement = replace(Placement.from_rank_count(len(shards.handles)), spreads_copies=True)

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl._text import format_names
-from sparkdl.api.autoconfig.sampling import iterate_distinct_labels
+from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
-from sparkdl.api.sources import _open_source
 from sparkdl.data import DataSpec
 from sparkdl.data.io.normalize import normalize_string
+from sparkdl.data.source.opening import open_source
 from sparkdl.defaults.columns import may_follow_module
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import takes_classes
@@ -28,9 +28,8 @@ def follow_label_names(
     tagged = resolve_multilabel_target(data, spec, loss)[0]
     found = set(map(str, tagged.tags))
     if not found and takes_classes(loss):
-        rows = _open_source(data, None, spec, info=None, labels=None, preprocess=None).rows
-        for batch in iterate_distinct_labels(rows, spec.label_columns):
-            found |= {normalize_string(label) for label in batch if label is not None}
+        for batch in open_source(data).select(spec).iterate_distinct(spec.label_columns, MAX_TEXT_LABELS):
+            found.update(map(normalize_string, batch))
     if unknown := sorted(found - {*names, *spec.missing}):
         log.warning(
             "the module's label2id has %s, but not %s, so the labels are numbered in sorted order. To keep what its "

@@ -18,10 +18,16 @@ from sparkdl._typing import Label, Shape
 from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.label_detection import resolve_mask_loss
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
-from sparkdl.api.sources import _open_source
 from sparkdl.api.torch._labels import follow_label_names
 from sparkdl.api.torch._tasks import describe_step_loss, keep_function_task, needs_probabilities
-from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
+from sparkdl.api.training.columns import (
+    Column,
+    describe_columns,
+    has_positions,
+    open_task_examples,
+    read_unscaled_rows,
+    scales_arrays,
+)
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss, resolve_position_loss, takes_whole_masks
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.settings import FitSettings, resolve_loss
@@ -278,8 +284,7 @@ def _recognize_images(data: Any, spec: DataSpec, graph: OperatorGraph | None) ->
     if (expected := expect_image_files(spec)) is spec or (graph is not None and len(graph.in_shape) != 3):
         return spec
     sized = spec if graph is None else replace(spec, shape=spec.shape or graph.in_shape)
-    examples = choose_task(spec, None).make_examples(data, spec)
-    source = _open_source(examples, None, expected, info=None, labels=None, preprocess=None)
+    source = open_task_examples(data, spec).select(expected)
     for field in source.get_fields(spec.features):
         sized = IMAGE_RULES["files"](sized, source, get_logical_type(field.type), None, MAX_IMAGE_SIDE)
     return spec if sized.image == "none" else sized

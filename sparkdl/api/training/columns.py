@@ -10,7 +10,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
-from sparkdl.api.sources import _open_source
 from sparkdl.data import DataSpec, Number
 from sparkdl.data.io.arrow import (
     get_logical_type,
@@ -23,6 +22,8 @@ from sparkdl.data.io.arrow import (
 )
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import open_source, reopen
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.tasks.registry import choose_task
@@ -44,10 +45,15 @@ class Column(NamedTuple):
     is_mask: bool = False
 
 
+def open_task_examples(data: Any, spec: DataSpec) -> Source:
+    """Return the examples that the task of `spec` makes of the data."""
+    source = open_source(data)
+    return reopen(source, choose_task(spec, None).make_examples(source.data, spec))
+
+
 def describe_columns(data: Any, spec: DataSpec, names: Sequence[str], known: dict[str, Shape]) -> list[Column]:
     """Describe the named columns. Rows are read only for numeric arrays whose shape is not in `known`."""
-    examples = choose_task(spec, None).make_examples(data, spec)
-    source = _open_source(examples, None, spec, info=None, labels=None, preprocess=None)
+    source = open_task_examples(data, spec).select(spec)
     require_columns_exactly_once(names, source.column_names)
     types = {field.name: field.type for field in source.get_fields(names)}
     elements = {name: _name_element(get_logical_type(kind)) for name, kind in types.items()}
@@ -100,8 +106,7 @@ def read_unscaled_rows(data: Any, spec: DataSpec, features: Sequence[Column], co
     is_encoded = spec.numbers is not None or any(isinstance(kind, Number) for kind in spec.columns.values())
     if is_encoded or scales_arrays(spec) or spec.image != "none":
         return None
-    examples = choose_task(spec, None).make_examples(data, spec)
-    source = _open_source(examples, None, spec, info=None, labels=None, preprocess=None)
+    source = open_task_examples(data, spec).select(spec)
     rows = source.sample_rows([column.name for column in features], count)
     try:
         return np.stack([np.concatenate([np.asarray(cell, np.float64).ravel() for cell in row]) for row in rows])

@@ -25,7 +25,7 @@ from sparkdl.api.autoconfig.encodings import (
     warn_of_undeclared_numbers,
 )
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
-from sparkdl.api.sources import Source, _open_source, create_backend, is_spark_frame
+from sparkdl.api.sources import broadcast, create_backend, select_splits
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows
 from sparkdl.api.training.recipes.base import Recipe
@@ -44,8 +44,9 @@ from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import reopen
 from sparkdl.data.stats.time_split import check_time_type, choose_cutoff
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
@@ -140,7 +141,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             placement = cluster.place(count)
             with ExitStack() as written:
                 with _count_embedded_rows(source, spec):
-                    shards = written.enter_context(source.write_shards(spec, placement))
+                    shards = written.enter_context(source.write_shards(spec, placement, broadcast))
                 add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
                 mark_later_rows(shards, backend, start, inference.adds_statistics)
                 if request.encoding is None and not request.hints.is_scaled:
@@ -251,8 +252,8 @@ def choose_inference(request: FitRequest) -> Inference:
 
 
 def open_examples(
-    data: Any,
-    valid: Any,
+    data: Source,
+    valid: Source | None,
     prepared: DataSpec,
     start: StartingPoint,
     classes: Sequence[Label] | None,
@@ -275,19 +276,18 @@ def open_examples(
     if encoding is not None:
         encoding = set_encoder_precision(encoding, precision)
     task = choose_task(prepared, None).with_revision(start.revision)
-    rows = stack.enter_context(task.hold_rows(task.open_frame(data)))
+    rows = stack.enter_context(task.hold_rows(task.open_frame(data.data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
     loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
     spec = loaded.with_version_of(prepared)
     fitted = choose_task(spec, None)
-    rows, valid = _match_libsvm_sizes(rows, valid, encoding or start.known)
     labels = encoding.labels if encoding else start.merge_class_labels(classes)
-    source = _open_source(
-        fitted.make_fit_examples(rows, spec),
-        None if valid is None else fitted.make_examples(valid, spec),
+    source = select_splits(
+        reopen(data, fitted.make_fit_examples(rows, spec)),
+        None if valid is None else fitted.make_examples(valid.data, spec),
         expect_image_files(spec) if recipe is not None and recipe.takes_images(spec) else spec,
-        info=encoding or start.known,
+        encoding or start.known,
         labels=labels,
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=hints.value_counts,
@@ -309,16 +309,6 @@ def open_examples(
             Decision(CHECKPOINT, {"data": final}),
         ]
     return source, _split_by_time(final, source) if final.valid_time and final.valid_fraction else final
-
-
-def _match_libsvm_sizes(rows: Any, valid: Any, known: DataInfo | None) -> tuple[Any, Any]:
-    """Give the vectors from LIBSVM files their length in the `known` model, or else in the training rows."""
-    if not is_spark_frame(rows):
-        return rows, valid
-    from sparkdl.data.spark.libsvm import get_libsvm_sizes, resize_libsvm_columns
-
-    sizes = get_libsvm_sizes(rows) if known is None else list_vector_sizes(known)
-    return resize_libsvm_columns(rows, sizes), resize_libsvm_columns(valid, sizes) if is_spark_frame(valid) else valid
 
 
 def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:

@@ -16,12 +16,11 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl._hints import explain_unsupported_keywords
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.short_form import Wishes, complete_call
+from sparkdl.api.autoconfig.short_form import GivenArguments, complete_call
 from sparkdl.api.autoconfig.stored import read_resumed_settings
-from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, require_batch, supervise
+from sparkdl.api.sources import Master
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.display import FitProgressDisplay, title_network
@@ -52,6 +51,7 @@ from sparkdl.backends import Backend
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataSpec
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.source.opening import open_source
 from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
@@ -222,17 +222,20 @@ def fit(
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
     if isinstance(valid, float):
         raise ConfigError(f'valid must be a validation set; got {valid}. Write spec={{"valid_fraction": {valid}}}.')
-    require_batch(data)
+    source = open_source(data)
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
     weights = getattr(weights, "trained", weights)  # a Spark ML model
     if isinstance(weights, TrainedModel) and OPEN in weights.data.detected:
-        weights, data = bind_columns(weights._with_label(label) if isinstance(label, str) else weights, data, features)
+        labelled = weights._with_label(label) if isinstance(label, str) else weights
+        weights, rows = bind_columns(labelled, source.data, features)
+        source = open_source(rows)
     net = identify_base_model(net, weights)
     named = {"label": label, "features": features, "task": task}
     columns = {key: value for key, value in named.items() if value is not None}
     read_settings = partial(read_resumed_settings, to_checkpoint_plan(checkpoints))
-    call = complete_call(data, valid, Wishes(net, spec, columns, exclude, loss, classes, weights, read_settings))
+    passed = GivenArguments(net, spec, columns, exclude, loss, classes, weights, read_settings)
+    call = complete_call(source, valid, passed)
     sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
     fine_tunes = optimizer is None and weights is not None
     if call.keeps_recipe and (sets_keys or fine_tunes) and training.recipe is None:
@@ -288,8 +291,8 @@ def run_fit(
     `options` are passed to `resolve_arguments`. The decisions in `earlier` are recorded before those of the arguments.
     `choices` are lines that report the inferred settings. The model's metrics on the `test` rows are shown at the end.
     """
-    data = convert_training_frame(data, spec)
-    valid = convert_training_frame(valid, spec)
+    source = open_source(data, spec)
+    valid = None if valid is None else open_source(valid, spec)
     display = FitProgressDisplay(
         settings.callbacks, settings.training, name_fit(spec), network=title_network(settings.net), choices=choices
     )
@@ -305,10 +308,10 @@ def run_fit(
 
     def resolve(**others: Any) -> FitRequest:
         shown = replace(settings, callbacks=display.callbacks)
-        resolved = resolve_arguments(data, spec, shown, valid=valid, **options, **others)
+        resolved = resolve_arguments(source, spec, shown, valid=valid, **options, **others)
         return replace(resolved, hints=hints, decisions=[*earlier, *resolved.decisions])
 
-    with warn_of_earlier_result(), supervise(data) as stop:
+    with warn_of_earlier_result(), source.supervise() as stop:
         options["knows_task"] = bool(hints.profiles)
         request = resolve()
         warn_of_lost_omissions(spec, settings.training, request.strategy)

@@ -9,11 +9,11 @@ from dataclasses import fields
 from typing import Any, ParamSpec, TypeVar
 
 from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT, spell_hints
-from sparkdl.api.array_pairs import is_array_pair
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
 from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
 from sparkdl.data import DataSpec
+from sparkdl.data.source.array_pairs import is_array_pair
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.errors import ConfigError
 from sparkdl.train import Training

@@ -6,7 +6,6 @@ import os
 from dataclasses import replace
 from typing import Any
 
-from sparkdl.api.sources import is_spark_frame
 from sparkdl.api.torch.schedulers import PendingSchedule
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.recipes.selection import describe_network, mask_arguments
@@ -50,6 +49,6 @@ def record_call(
         "weights": resolve_path(os.fspath(weights), os.getcwd()) if isinstance(weights, str | os.PathLike) else weights,
         "freeze": request.freeze,
         "workers": plan.workers,
-        "backend": None if is_spark_frame(request.data) else request.backend,
+        "backend": request.backend if request.data.spark is None else None,
     }
     return record_arguments(arguments, info.csv)

@@ -30,10 +30,13 @@ from sparkdl.config import convert_argument_to_config
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import get_revision
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
-from sparkdl.defaults.sources import USER, Decision, Source
+from sparkdl.defaults.sources import USER, Decision
+from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module
@@ -60,8 +63,8 @@ class FitRequest:
         decisions: The settings so far, with their sources.
     """
 
-    data: Any = field(repr=False)
-    valid: Any = field(repr=False)
+    data: Source = field(repr=False)
+    valid: Source | None = field(repr=False)
     spec: DataSpec
     settings: FitSettings
     strategy: Strategy
@@ -95,7 +98,7 @@ def resolve_arguments(
     workers: int = 0,
     backend: Master | Backend = "threads",
     importer: Any = import_network_and_loss,
-    source: Source = USER,
+    source: RuleSource = USER,
     knows_task: bool = False,
 ) -> FitRequest:
     """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if arguments conflict.
@@ -120,6 +123,8 @@ def resolve_arguments(
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
     data_spec = resolve_spec(spec)
+    data = open_source(data, data_spec)
+    valid = None if valid is None else open_source(valid, data_spec)
     if is_lightning_module(settings.net) and lacks_label(data_spec):  # its step needs none
         data_spec = replace(data_spec, task="autoencoder")
     data_spec, task = match_task_and_network(data_spec, name_network(settings.net), is_default)
@@ -145,7 +150,8 @@ def resolve_arguments(
     revision = get_revision(read_resumed_settings(plan) if name_network(settings.net) is None else None)
     if revision < 5 and importer is import_network_and_loss:
         importer = partial(importer, is_released=True)
-    adapted = importer(data, ignore_module(data_spec) if revision < 3 else data_spec, settings, classes)
+    rows = None if data.data is None else data  # the planner may have none
+    adapted = importer(rows, ignore_module(data_spec) if revision < 3 else data_spec, settings, classes)
     data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_version_of(data_spec))
     settings, frozen = follow_lightning(module, settings, chosen)
     patterns += frozen

@@ -16,9 +16,9 @@ import pyarrow as pa
 
 from sparkdl._images import open_reduced_image, read_deep_pixels
 from sparkdl._typing import Shape
-from sparkdl.api.sources import Source, is_spark_frame
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
+from sparkdl.data.source.base import Source
 from sparkdl.data.spec import add_guesses, forbids_cropping, list_guesses
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.decode import spark_image_to_array
@@ -59,7 +59,7 @@ def describe_images(
         return spec
     is_settled = is_declared and (max_side is None or spec.shape is not None)
     compares = READING.select_requested(spec).preserves_images and not is_spark
-    is_local = not is_spark_frame(source.rows)
+    is_local = source.spark is None
     if is_settled and not (compares and is_local):  # which spares a Spark job; reading the rows warns instead
         return spec
     labels = source.get_fields(spec.label_columns)

@@ -13,13 +13,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.api.frames import convert_frame, convert_training_frame, is_instance
-from sparkdl.data import DataSpec
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.source.frames import convert_frame
+from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
-from sparkdl.tasks.groups import Frame, select_columns
+from sparkdl.tasks.groups import Frame
 
 MAX_ITEMS = 2**24 - 1  # float32 inputs hold these numbers exactly
 
@@ -38,10 +38,10 @@ def open_ids(ids: Any, column: str) -> Frame | None:
     if ids is None:
         return None
     ids = convert_frame(ids)
-    if is_instance(ids, "pyspark.sql", "DataFrame"):
-        ids = convert_training_frame(ids, DataSpec((column,)))
-        require_columns_exactly_once([column], ids.columns)
-        return select_columns(ids, [column])
+    if (source := open_source(ids)).spark is not None:
+        source = source.match_columns([column])
+        require_columns_exactly_once([column], source.column_names)
+        return source.read_columns([column])
     if hasattr(ids, "columns"):
         table = to_arrow_table(ids, [column])
         require_columns_exactly_once([column], table.column_names)

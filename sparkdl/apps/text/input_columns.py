@@ -11,12 +11,9 @@ import pyarrow as pa
 from sparkdl._text import format_names
 from sparkdl.api.autoconfig.features import FIRST_TEXT
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
-from sparkdl.api.autoconfig.sampling import read_sample
-from sparkdl.api.frames import is_instance
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_one_text, is_pair
 from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import is_spark_frame
 from sparkdl.apps.text.hub_models import rename_features
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.conventions.chats import is_message
@@ -24,6 +21,8 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.names import select_sources
+from sparkdl.data.source.frames import is_instance, is_spark_frame
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
@@ -49,7 +48,9 @@ def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
             return names
     others = [name for name in present if name not in select_sources(present, info.spec.label_columns)]
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
-    columns = profile_columns(read_sample(rows, count=SAMPLE_ROWS), others or present, rows, path)
+    columns = profile_columns(
+        open_source(rows).read_sample(others or present, SAMPLE_ROWS), others or present, rows, path
+    )
     suitable = [column for column in columns if _suits(column, encoder.modality)]
     # Ids and categories are single words.
     if len(phrases := [column for column in suitable if column.longest_text != 1]) >= len(own):

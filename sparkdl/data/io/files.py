@@ -147,6 +147,10 @@ class FileDataset:
             hint = advise_on_header(names, self.all_names, is_suspected=no_header)
             raise DataError(f"{redact(os.fspath(path))}: {str(error).removesuffix(hint)}{hint}") from None
 
+    def select(self, names: Collection[str]) -> FileDataset:
+        """Return the dataset with only the named columns, so that the others are not read."""
+        return replace(self, schema=pa.schema([field for field in self.schema if field.name in names]))
+
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
         for file in self._files:
@@ -192,6 +196,7 @@ def open_file_dataset(
     text_columns: Collection[str] = (),
     _copies: CopyTarget | None = None,
     _tags: TagRequest | None = None,
+    _unused: Callable[[Sequence[str]], Collection[str]] = lambda names: (),
 ) -> FileDataset:
     """List the data files at a path and determine their schema. Text files are scanned completely.
 
@@ -251,9 +256,9 @@ def open_file_dataset(
         durations = list_duration_features(spec, info)
         read_schema = partial(_read_parquet_schema, durations=durations)
         read_file = partial(_read_parquet_file, durations=durations)
-        dataset = _open_columnar_files(files, columns, partitions, read_schema, read_file)
+        dataset = _open_columnar_files(files, columns, partitions, read_schema, read_file, _unused)
     elif file_format == "feather":
-        dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
+        dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file, _unused)
     else:
         dataset = _open_text_files(files, reader, partitions, name)
     return _resolve_file_columns(dataset, os.fspath(source), spec, info)
@@ -385,8 +390,9 @@ def _find_table(source: reader_options.DataFiles) -> TableSource | None:
 
 def _open_table_dataset(source: TableSource, columns: Collection[str] | None) -> FileDataset:
     def read_batches(_: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        wanted = pa.schema(map(schema.field, select_sources(schema.names, names)))
         for scan, files in reader.plan_scans(reader.files, slots=1):
-            yield from run_scan(str(source), scan, sum_file_row_counts(files), schema)
+            yield from run_scan(str(source), scan, sum_file_row_counts(files), wanted)
 
     reader = opening.open_table(source)
     selected = reader.schema.names if columns is None else select_sources(reader.schema.names, columns)
@@ -494,7 +500,10 @@ def _open_columnar_files(
     partitions: Mapping[str, pa.DataType],
     read_schema: Callable[[DataFile], pa.Schema],
     read_batches: Callable[[DataFile, Sequence[str]], Iterator[pa.RecordBatch]],
+    list_unused: Callable[[Sequence[str]], Collection[str]],
 ) -> FileDataset:
+    """Merge the schemas of the files. Unused columns get the null type, so their types may differ between files."""
+
     def read_file_batches(file: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         return read_batches(file, select_sources(schemas[file.name].names, names))
 
@@ -506,8 +515,9 @@ def _open_columnar_files(
     names = list(dict.fromkeys(spellings))
     positions = {name.lower(): i for i, name in enumerate(names)}
     wanted = sorted(dict.fromkeys(names if columns is None else columns), key=lambda n: positions.get(n.lower(), -1))
-    fields = _merge_fields(distinct, [name for name in wanted if name not in partitions], columns is not None)
-    fields |= {name: pa.field(name, kind) for name, kind in partitions.items()}
+    known = {**dict.fromkeys(list_unused(names), pa.null()), **partitions}
+    fields = _merge_fields(distinct, [name for name in wanted if name not in known], columns is not None)
+    fields |= {name: pa.field(name, kind) for name, kind in known.items()}
     schema = pa.schema([fields[name] for name in wanted if name in fields])
     return FileDataset(schema, names, reader_options.SavedReaderSettings(), files, read_file_batches)
 

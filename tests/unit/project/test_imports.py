@@ -162,6 +162,7 @@ SPARK = tuple(
     for place in (
         "versions",
         "backends/spark",
+        "data/source",
         "data/spark",
         "spark/",
         "tasks/groups",

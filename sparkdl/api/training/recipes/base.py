@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Literal, NamedTuple
 
-from sparkdl.api import sources
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.source import base as sources
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints

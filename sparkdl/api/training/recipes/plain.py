@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl.api import sources
 from sparkdl.api.autoconfig.arrays import describe_arrays
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import arrays
@@ -20,6 +19,7 @@ from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.source import base as sources
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.defaults import networks, scaling

@@ -12,6 +12,7 @@ from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.apps.tagging.task import DEFAULT_TAGGER
 from sparkdl.config import DataConfig, from_dict
 from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.versions import tomllib
 from tests.support.layouts import write_files, write_table
@@ -35,9 +36,11 @@ def pad(lists, value=0, length=48, at_start=False):
     return [fill + each if at_start else each + fill for each, fill in zip(lists, fills, strict=True)]
 
 
-def infer(columns, door=choice.FIT_ON_FRAME, **given):
+def infer(columns, defaults=choice.FIT_ON_FRAME, **given):
     rows = pa.table({"y": [0, 1] * (COUNT // 2)} | columns)
-    return infer_config(rows, DataConfig(DataSpec([""], "y"), "rows.parquet"), Selection(**given), door)[0]
+    return infer_config(
+        open_source(rows), DataConfig(DataSpec([""], "y"), "rows.parquet"), Selection(**given), defaults
+    )[0]
 
 
 NETWORKS = {
@@ -51,10 +54,10 @@ NETWORKS = {
     "data.columns is set": ("tabular", {"x": VECTORS}, {"has_columns": True}),
     "data.image is set": ("cnn", {"x": PHOTOS}, {"has_image_options": True}),
     "data.shape is that of an image": ("cnn", {"x": DIGITS}, {"shape": (16, 16, 1)}),
-    "the feature holds images": ("cnn", {"x": PHOTOS}, {"door": choice.ESTIMATOR}),
+    "the feature holds images": ("cnn", {"x": PHOTOS}, {"defaults": choice.ESTIMATOR}),
     "the feature has the shape of an image": ("cnn", {"x": np.zeros((COUNT, 8, 8)).tolist()}, {}),
     "the feature holds recordings of varying length": ("lstm_classifier", {"x": RECORDINGS}, {}),
-    "the feature is a narrow matrix": ("tabular", {"x": VECTORS}, {"door": choice.FIT_ON_MATRIX}),
+    "the feature is a narrow matrix": ("tabular", {"x": VECTORS}, {"defaults": choice.FIT_ON_MATRIX}),
     "the feature is one array": ("mlp", {"x": VECTORS}, {}),
     "the features form a table": ("tabular", {"x": PHOTOS, "tokens": TOKENS, "zip": [10_000 + i for i in IDS]}, {}),
 }
@@ -144,11 +147,11 @@ def test_a_run_of_an_earlier_release_keeps_its_choices():
     assert list(infer({"id": IDS, "x": RECORDINGS}, **given).features) == ["id"]
 
 
-@pytest.mark.parametrize("door", [choice.COMMAND_LINE, choice.FIT_ON_PATH, choice.FIT_ON_MATRIX])
-def test_only_rarely_lit_pixels_share_one_scale(door):
-    options = infer({"x": DIGITS}, door).options
+@pytest.mark.parametrize("defaults", [choice.COMMAND_LINE, choice.FIT_ON_PATH, choice.FIT_ON_MATRIX])
+def test_only_rarely_lit_pixels_share_one_scale(defaults):
+    options = infer({"x": DIGITS}, defaults).options
     assert options == {"mean": [0], "std": [pytest.approx(np.std(DIGITS), rel=0.01)], "valid_fraction": 0.15}
-    assert infer({"x": RNG.integers(0, 256, (COUNT, 256)).tolist()}, door).options["standardize"]
+    assert infer({"x": RNG.integers(0, 256, (COUNT, 256)).tolist()}, defaults).options["standardize"]
 
 
 @pytest.mark.parametrize(
@@ -177,7 +180,7 @@ def test_only_an_id_names_numbered_images(tmp_path):
     shuffled = RNG.permutation(IDS)
     path = write_table(tmp_path / "a.csv", index=IDS, age=IDS, id=shuffled, angle=shuffled[::-1])
     data = DataConfig(DataSpec([""], "angle"), path)
-    config, _ = infer_config(open_file_dataset(path), data, Selection(network="cnn"), choice.FIT_ON_PATH)
+    config, _ = infer_config(open_source(open_file_dataset(path)), data, Selection(network="cnn"), choice.FIT_ON_PATH)
     assert (list(config.features), config.regression) == (["id"], True)
 
 

@@ -18,9 +18,9 @@ import numpy as np
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import types as T
 
-from sparkdl.api._rdd_types import RddTypes, Types, cast_value
-from sparkdl.api.array_pairs import list_feature_columns
 from sparkdl.data.names import get_field_names
+from sparkdl.data.source._rdd_types import RddTypes, Types, cast_value
+from sparkdl.data.source.array_pairs import list_feature_columns
 from sparkdl.errors import DataError
 from sparkdl.spark.session import fail_if_no_executors, use_driver_python
 

@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import logging
 import sys
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 import pyarrow as pa
 
-from sparkdl.api.array_pairs import convert_array_pair, convert_unlabeled_array, is_array_pair
 from sparkdl.data.io.arrow import is_list
+from sparkdl.data.source.array_pairs import convert_array_pair, is_array_pair
 from sparkdl.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-    from sparkdl.data import DataSpec
+    from sparkdl.data.spec import DataSpec
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +39,11 @@ def is_instance(data: object, module: str, name: str) -> bool:
     return isinstance(data, getattr(sys.modules.get(module), name, ()))
 
 
+def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
+    """Return whether `data` is a Spark DataFrame, without importing PySpark."""
+    return is_instance(data, "pyspark.sql", "DataFrame")
+
+
 def is_rdd(data: object) -> bool:
     """Return whether `data` is an RDD. The Connect-only client package has no such class."""
     return is_instance(data, "pyspark", "RDD")
@@ -56,7 +61,7 @@ def convert_frame(data: Any, spec: DataSpec | None = None) -> Any:
     if spec is not None and is_array_pair(data):
         return convert_array_pair(data, spec)
     if is_rdd(data):
-        from sparkdl.api._rdds import convert_rdd
+        from sparkdl.data.source._rdds import convert_rdd
 
         return convert_rdd(data, spec)
     if is_instance(data, "pyspark.pandas", "Series"):
@@ -76,19 +81,6 @@ def convert_frame(data: Any, spec: DataSpec | None = None) -> Any:
         if (plain := _replace_views(field.type)) != field.type:
             table = table.set_column(i, field.with_type(plain), table.column(i).cast(plain))
     return table
-
-
-def convert_training_frame(data: Any, spec: DataSpec) -> Any:
-    """Like `convert_frame`, but a Spark DataFrame also gets the columns of `spec` under the names that they have there.
-
-    Local data gets them when it is read.
-    """
-    data = convert_frame(convert_unlabeled_array(data, spec), spec)
-    if not is_instance(data, "pyspark.sql", "DataFrame"):
-        return data
-    from sparkdl.data.spark.columns import match_columns
-
-    return match_columns(data, spec.required_columns)
 
 
 def convert_like(result: Any, data: Any) -> Any:

@@ -1,0 +1,1 @@
+"""The `data` argument of the API as a `Source`, which has the same methods on Spark and without it."""

@@ -1,0 +1,234 @@
+"""The interface through which a fit or an evaluation reads its data."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl._counting import RowCounter
+from sparkdl._stopping import StopRequest
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io.options import SavedReaderSettings
+from sparkdl.data.io.sentences import TagRequest
+from sparkdl.data.label_formats import get_label_format
+from sparkdl.data.ml_attributes import check_ml_attributes, record_ml_attributes
+from sparkdl.data.shards.placement import Placement
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
+from sparkdl.data.tabular.column_types import Kind
+from sparkdl.data.tabular.string_columns import Findings
+from sparkdl.data.text.detection import SAMPLE_ROWS
+
+LENGTH_ROWS = 1000  # from which a fit decides whether lists vary in length
+
+Broadcast = Callable[[Any, Any], Any]  # (Spark session, value) -> a small reference with the attribute `value`
+
+
+@dataclass(eq=False, repr=False)
+class Source(ABC):
+    """Rows on Spark, in files or in memory. `open_source` creates one, and each method reads only the named columns.
+
+    Text files and pandas columns get their types from their use, so `select` or `open_candidates` precedes any reading.
+
+    Attributes:
+        data: The user's object or its conversion, as a `Task` receives it.
+        rows: The opened data, whose `schema` has the ML attributes: a DataFrame, an Arrow table or a `FileDataset`.
+        spark: The session of a Spark DataFrame, or None.
+        path: The path of local files, or None.
+        is_matrix: Whether the data is a pair of arrays that has not been converted yet.
+        info: The training data of the model that the rows are read for, if there is one.
+        valid: The separate validation rows.
+        fitted: The arguments of `write_shards` in `sparkdl.data.spark` that a stored model or the caller supplies.
+    """
+
+    data: Any
+    rows: Any
+    spark: Any = None
+    path: str | None = None
+    is_matrix: bool = False
+    info: DataInfo | None = None
+    valid: Source | None = None
+    fitted: Mapping[str, Any] = field(default_factory=dict)
+    _splits: list[Source] = field(default_factory=list, init=False)
+
+    @abstractmethod
+    def supervise(self) -> AbstractContextManager[StopRequest]:
+        """Run a block as one operation on the data, which stops if its Spark jobs are cancelled or Spark fails."""
+
+    @abstractmethod
+    def match_columns(self, names: Sequence[str]) -> Source:
+        """Return a source whose `data` has these columns under these names. Local data gets them when it is read."""
+
+    @abstractmethod
+    def select(
+        self, spec: DataSpec, info: DataInfo | None = None, *, like: Source | None = None, names: Sequence[str] = ()
+    ) -> Source:
+        """Open the columns of `spec`, or only `names`, which may be absent.
+
+        The types and the reader options follow the model that `info` describes, or the training rows `like`.
+        """
+
+    @abstractmethod
+    def open_candidates(
+        self, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: TagRequest | None
+    ) -> Source:
+        """Open the labels of `draft` and the columns that may be features, before their use is known.
+
+        `tags` is given if the label may hold word tags. A file with one word per line is then read as sentences.
+        """
+
+    @abstractmethod
+    def read_columns(self, names: Sequence[str]) -> Any:
+        """Return those of the named columns that exist, as a Spark DataFrame or an Arrow table."""
+
+    @abstractmethod
+    def read_for(self, infos: Sequence[DataInfo]) -> Any:
+        """Return the columns that several models evaluate, as a Spark DataFrame or an Arrow table."""
+
+    @property
+    def column_names(self) -> list[str]:
+        """The names of the opened columns."""
+        return list(self.rows.schema.names)
+
+    @property
+    def schema(self) -> pa.Schema:
+        """The opened columns. One that Arrow cannot represent has the null type."""
+        return pa.schema(map(self._get_field, range(len(self.column_names))))
+
+    def get_fields(self, names: Sequence[str]) -> list[pa.Field]:
+        """Return the fields of those named columns that occur exactly once."""
+        counts = Counter(self.column_names)
+        positions = {name: i for i, name in enumerate(self.column_names)}
+        return [self._get_field(positions[name]) for name in names if counts[name] == 1]
+
+    @abstractmethod
+    def _get_field(self, position: int) -> pa.Field: ...
+
+    @abstractmethod
+    def read_schema(self, name: str) -> pa.Schema:
+        """Return the schema, with its metadata, of the file or the table that a column comes from."""
+
+    @abstractmethod
+    def get_reader_settings(self) -> SavedReaderSettings | None:
+        """Return the reader options and the detected formats of the files that the rows come from."""
+
+    def get_file_formats(self) -> Mapping[str, str]:
+        """Return the detected value format of each column in file order, or {} unless the rows come from text files."""
+        settings = self.get_reader_settings()
+        return {} if settings is None else settings.detected.get("columns", {})
+
+    @abstractmethod
+    def read_sample(self, names: Sequence[str], count: int = SAMPLE_ROWS) -> pa.Table:
+        """Return up to `count` of the first rows. On Spark, binary values are cut to their first bytes."""
+
+    @abstractmethod
+    def sample_values(self, names: Sequence[str]) -> dict[str, pa.Array]:
+        """Return the first values of scalar columns. On Spark, numbers may become strings, and strings are cut."""
+
+    @abstractmethod
+    def sample_rows(self, names: Sequence[str], count: int) -> list[Sequence[Any]]:
+        """Return the values of the named columns in the first rows in which none of them is null."""
+
+    @abstractmethod
+    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
+        """Return the first value of each named column that is not null, as a Python object."""
+
+    @abstractmethod
+    def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
+        """Return the lengths of the named list columns in the first rows in which none of them is null."""
+
+    @abstractmethod
+    def sample_uniformly(self, names: Sequence[str], count: int) -> list[pa.RecordBatch]:
+        """Return about `count` random rows of the selected columns `names`."""
+
+    @abstractmethod
+    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
+        """Return a sample of the distinct values of `spec.valid_time`, each with its number of rows."""
+
+    @abstractmethod
+    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
+        """Find free text and wide sparse vectors among the named columns, from the first rows."""
+
+    @abstractmethod
+    def examine_strings(
+        self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
+    ) -> dict[str, Findings]:
+        """Find out which number and time formats fit all rows of string columns, some of which have `units`."""
+
+    @abstractmethod
+    def iterate_distinct(self, names: Sequence[str], most: int, *, flattens: bool = False) -> Iterator[list[Any]]:
+        """Yield batches of the values in the named columns, or of the items of their lists, without nulls.
+
+        A value may recur in a later batch. Values after the first `most` of a column may be left out.
+        """
+
+    @abstractmethod
+    def count_rows(self, names: Sequence[str] = ()) -> int:
+        """Count the rows, valid or not. Files are counted by reading the columns `names`, or else all opened ones."""
+
+    @abstractmethod
+    def drop_null_rows(self, names: Sequence[str]) -> Any:
+        """Return the data without the rows in which all named columns are null."""
+
+    @abstractmethod
+    def count_slots(self) -> int:
+        """Return how many tasks can read or train at once."""
+
+    @abstractmethod
+    def guess_shard_count(self, spec: DataSpec, slots: int) -> int:
+        """Return the number of shards to write while the worker count is unknown."""
+
+    @abstractmethod
+    def count_evaluation_tasks(self, info: DataInfo, row_operations: int) -> int:
+        """Return how many tasks pay for running a network with `row_operations` on each row."""
+
+    @abstractmethod
+    def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
+        """Create a progress counter for embedding the training and validation rows."""
+
+    def measure_lengths(self, spec: DataSpec, name: str) -> tuple[int, int]:
+        """Return the least and the greatest length of a column's lists in the training and validation rows, or 0."""
+        lengths = [n for split in self._open_splits(spec) for n in split._find_extreme_lengths(name) if n is not None]
+        return min(lengths, default=0), max(lengths, default=0)
+
+    @abstractmethod
+    def _find_extreme_lengths(self, name: str) -> list[int | None]: ...
+
+    def _open_splits(self, spec: DataSpec) -> list[Source]:
+        """Return the training rows and any validation rows, which are opened when they are first needed."""
+        if self.valid is not None and not self._splits:
+            self._splits.append(self.valid.select(spec, self.info, like=self))
+        return [self, *self._splits]
+
+    @contextmanager
+    def write_shards(self, spec: DataSpec, placement: Placement, broadcast: Broadcast) -> Iterator[Any]:
+        """Write the rows to shard files for the duration of a `with` block. `broadcast` sends encoders to executors."""
+        _, *valid = self._open_splits(spec)
+        if spec.pads_labels:
+            spec = spec.pad_labels(max(1, *self.measure_lengths(spec, spec.label_name)))
+        with (
+            self._open_writer(placement, next(iter(valid), None), broadcast) as write,
+            write_with_nonempty_splits(write, spec, _label_format=self._find_label_format(spec)) as shards,
+        ):
+            shards.info = record_ml_attributes(self.rows, shards.info)
+            for split in valid:
+                check_ml_attributes(split.rows, shards.info, spec.required_columns)
+            yield shards
+
+    @abstractmethod
+    def _open_writer(
+        self, placement: Placement, valid: Source | None, broadcast: Broadcast
+    ) -> AbstractContextManager[Callable[..., Any]]:
+        """Provide a function that writes the shards for a spec, and may be called again with corrections."""
+
+    def _find_label_format(self, spec: DataSpec) -> str:
+        """Return the number format of the label in the files that are read, or else in the model's training data."""
+        files = self.get_reader_settings()
+        in_files = get_label_format(files.detected, spec.label_name) if files else ""
+        return in_files or (get_label_format(self.info.detected, self.info.spec.label_name) if self.info else "")

@@ -1,0 +1,242 @@
+"""The source of rows in files or in memory, which this process reads."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._counting import RowCounter
+from sparkdl._stopping import StopRequest, use_stop_request
+from sparkdl.data.conventions.word_rows import list_sentence_names
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io.arrow import is_list
+from sparkdl.data.io.files import FileDataset, open_file_dataset
+from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.options import SavedReaderSettings
+from sparkdl.data.io.sentences import TagRequest
+from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
+from sparkdl.data.names import match_batch, match_column_name_case, select_sources
+from sparkdl.data.shards.local import LocalShards, write_local_shards
+from sparkdl.data.shards.placement import Placement
+from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
+from sparkdl.data.source.frames import is_instance
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.time_split import count_times, list_counted_columns
+from sparkdl.data.tabular.column_types import Kind
+from sparkdl.data.tabular.string_columns import Findings, examine_batches
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
+from sparkdl.resources import available_cpus, is_cluster_driver, list_local_dirs
+
+
+class LocalSource(Source):
+    """A path, a pandas DataFrame or an Arrow table. See `Source` for the methods."""
+
+    def supervise(self) -> AbstractContextManager[StopRequest]:
+        return use_stop_request()
+
+    def match_columns(self, names: Sequence[str]) -> Source:
+        return self
+
+    def select(
+        self, spec: DataSpec, info: DataInfo | None = None, *, like: Source | None = None, names: Sequence[str] = ()
+    ) -> LocalSource:
+        data = self.data
+        columns = names or spec.required_columns
+        if info is None and (preprocess := self.fitted.get("preprocess")) is not None:  # whose column types apply
+            info = DataInfo(spec, (), (), (), (), preprocess, self.fitted["labels"])
+        if isinstance(data, pa.Table) and data.schema.metadata:
+            data = restore_intervals(data, list_duration_features(spec, info))
+        if self.path is None:
+            present = [name for name in names if select_sources(list(map(str, _list_columns(data))), [name])]
+            rows = to_arrow_table(data, present or columns)
+        else:
+            settings = like and like.get_reader_settings()
+            rows = open_file_dataset(data, spec=spec, info=info, like=settings, columns=columns)
+            rows.require_columns(() if names else columns, data)
+        return replace(self, rows=rows, info=info)
+
+    def open_candidates(
+        self, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: TagRequest | None
+    ) -> Source:
+        data = self.data
+        labels = draft.label_columns
+
+        def list_unused(names: Sequence[str]) -> set[str]:
+            return _list_unused(labels, features, excluded, names) - {*list_sentence_names(names)}
+
+        if self.path is not None:
+            files = open_file_dataset(
+                data, expected_columns=labels, text_columns=draft.text, _tags=tags, _unused=list_unused
+            )
+            return replace(self, rows=files)
+        if is_instance(data, "pandas", "DataFrame"):  # an excluded column may be one that Arrow cannot convert
+            unused = _list_unused(labels, (), excluded, [name for name in data.columns if isinstance(name, str)])
+            data = data.assign(**dict.fromkeys(unused))
+            excluded = [*excluded, *list_sentence_names(data.columns if tags else ())]
+        return replace(self, rows=to_arrow_table(data, [*features, *labels, *excluded] if features else ()))
+
+    def read_for(self, infos: Sequence[DataInfo]) -> pa.Table:
+        columns: dict[str, Any] = {}
+        for info in reversed(infos):
+            table = self.select(info.evaluation_spec, info).read_columns(info.evaluation_spec.required_columns)
+            columns |= zip(table.column_names, table.columns, strict=True)
+        return pa.table(columns)
+
+    def iterate_batches(self, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
+        """Read the named columns, or else all opened ones."""
+        rows = self.rows.select(select_sources(self.column_names, names)) if names else self.rows
+        batches = rows.batches() if isinstance(rows, FileDataset) else rows.to_batches()
+        return (match_batch(batch, names) for batch in batches)
+
+    def read_columns(self, names: Sequence[str]) -> pa.Table:
+        schema = pa.schema(self.get_fields([name for name in self.column_names if name in names]))
+        return pa.Table.from_batches(self.iterate_batches(schema.names) if schema.names else (), schema)
+
+    def _get_field(self, position: int) -> pa.Field:
+        return self.rows.schema.field(position)
+
+    def read_schema(self, name: str) -> pa.Schema:
+        return self.rows.schema
+
+    def get_reader_settings(self) -> SavedReaderSettings | None:
+        return self.rows.choices if isinstance(self.rows, FileDataset) else None
+
+    def read_sample(self, names: Sequence[str], count: int = SAMPLE_ROWS) -> pa.Table:
+        if isinstance(self.rows, pa.Table):
+            return match_batch(self.rows[:count].select(select_sources(self.column_names, names)), names)
+        tables = (pa.Table.from_batches([batch[:count]]) for batch in self.iterate_batches(names) if batch.num_rows)
+        return next(tables, match_batch(self.schema.empty_table(), names))
+
+    def sample_values(self, names: Sequence[str]) -> dict[str, pa.Array]:
+        batches = []
+        remaining = SAMPLE_ROWS
+        for batch in self.iterate_batches(names) if names else ():
+            batches.append(batch[:remaining])
+            if not (remaining := remaining - batches[-1].num_rows):
+                break
+        return {
+            name: pa.concat_arrays([decode_arrow_encodings(batch[name]) for batch in batches] or [pa.nulls(0)])
+            for name in names
+        }
+
+    def sample_rows(self, names: Sequence[str], count: int) -> list[Sequence[Any]]:
+        return self._collect_rows(names, count, lambda values: values)
+
+    def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
+        return self._collect_rows(names, LENGTH_ROWS, _measure_lists)
+
+    def _collect_rows(self, names: Sequence[str], count: int, convert: Callable[[pa.Array], pa.Array]) -> list[Any]:
+        batches = (batch[:count] for batch in self.iterate_batches(names))
+        parts = ([convert(decode_arrow_encodings(batch[name])).to_pylist() for name in names] for batch in batches)
+        rows = (row for columns in parts for row in zip(*columns, strict=True) if None not in row)
+        return list(itertools.islice(rows, count))
+
+    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
+        row: dict[str, Any] = {}
+        for name in names:
+            values = (value for batch in self.iterate_batches([name]) for value in decode_arrow_encodings(batch[name]))
+            row[name] = next((value.as_py() for value in values if value.is_valid), None)
+        return row
+
+    def sample_uniformly(self, names: Sequence[str], count: int) -> list[pa.RecordBatch]:
+        rng = np.random.default_rng(0)
+        kept = list[pa.RecordBatch]()
+        keys = np.empty(0)
+        for batch in self.iterate_batches():
+            kept.append(batch)
+            keys = np.append(keys, rng.random(batch.num_rows))
+            if len(keys) > 2 * count:
+                kept, keys = _keep_smallest_keys(kept, keys, count)
+        return _keep_smallest_keys(kept, keys, count)[0] if len(keys) > count else kept
+
+    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
+        names = list_counted_columns(spec)
+        batches = (batch.select(names) for batch in self.iterate_batches(names))
+        return [(row["time"], row["rows"]) for found in count_times(spec, batches) for row in found.to_pylist()]
+
+    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
+        sample = self.sample_values([f.name for f in self.get_fields(names) if may_be_text_or_sparse_vector(f.type)])
+        kinds = {n: detect_text_or_sparse_vector(pa.chunked_array([sample[n]]), missing_markers) for n in sample}
+        return {name: kind for name, kind in kinds.items() if kind is not None}
+
+    def examine_strings(
+        self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
+    ) -> dict[str, Findings]:
+        return examine_batches(self.iterate_batches(names), missing_markers, units=units)
+
+    def iterate_distinct(self, names: Sequence[str], most: int, *, flattens: bool = False) -> Iterator[list[Any]]:
+        columns = (decode_arrow_encodings(batch[name]) for batch in self.iterate_batches(names) for name in names)
+        return ((each.flatten() if flattens else each).unique().drop_null().to_pylist() for each in columns)
+
+    def count_rows(self, names: Sequence[str] = ()) -> int:
+        return sum(batch.num_rows for batch in self.iterate_batches(names))
+
+    def drop_null_rows(self, names: Sequence[str]) -> Any:
+        table = self.read_columns(self.column_names)
+        masks = [table[name].is_valid() for name in names if name in table.column_names]
+        return table.filter(np.any(masks, axis=0)) if masks and not np.all(masks) else self.data
+
+    def count_slots(self) -> int:
+        return available_cpus()
+
+    def guess_shard_count(self, spec: DataSpec, slots: int) -> int:
+        return 1  # this process reads all rows
+
+    def count_evaluation_tasks(self, info: DataInfo, row_operations: int) -> int:
+        return available_cpus()
+
+    def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
+        return RowCounter(title, sum(split.count_rows() for split in self._open_splits(spec)), encoders)
+
+    def _find_extreme_lengths(self, name: str) -> list[int | None]:
+        batches = self.iterate_batches([name]) if self.get_fields([name]) else ()
+        lengths = (_measure_lists(decode_arrow_encodings(batch[name])) for batch in batches)
+        return [length for each in lengths for length in pc.min_max(each).as_py().values()]
+
+    @contextmanager
+    def _open_writer(self, placement: Placement, valid: Any, broadcast: Broadcast) -> Iterator[Callable[..., Any]]:
+        def write(spec: DataSpec, **options: Any) -> LocalShards:
+            held_out = valid and valid.iterate_batches()
+            batches = self.iterate_batches()
+            shards = write_local_shards(batches, spec, placement, folder, valid=held_out, **self.fitted, **options)
+            if (files := self.get_reader_settings()) is not None and files.detected:
+                shards.info = replace(shards.info, csv=files.options, detected=files.detected)
+            return shards
+
+        disk = list_local_dirs()[0] if is_cluster_driver() else None  # a node's /tmp is small
+        with tempfile.TemporaryDirectory(prefix="sparkdl-", dir=disk) as folder:
+            yield write
+
+
+def _list_columns(table: Any) -> Any:
+    return table.column_names if isinstance(table, pa.Table) else getattr(table, "columns", ())
+
+
+def _list_unused(
+    labels: Sequence[str], features: Sequence[str], excluded: Sequence[str], names: Sequence[str]
+) -> set[str]:
+    """Return those of the columns `names` that hold no label and no possible feature."""
+    spellings = zip(names, match_column_name_case(names, excluded, False), strict=True)
+    others = {name for name, spelled in spellings if features or spelled in excluded}
+    fields = [name for name in excluded if "." in name and name not in names]  # whose struct is needed to find them
+    return others - {*select_sources(names, [*labels, *features, *fields])}
+
+
+def _measure_lists(values: pa.Array) -> pa.Array:
+    """Return the length of each list. It is null for a missing list, and for any other value."""
+    return pc.list_value_length(values) if is_list(values.type) else pa.nulls(len(values), pa.int64())
+
+
+def _keep_smallest_keys(batches: list[pa.RecordBatch], keys: Any, count: int) -> tuple[list[pa.RecordBatch], Any]:
+    """Keep the `count` rows with the smallest random keys, in order. Return the rows and their keys."""
+    positions = np.sort(np.argpartition(keys, count)[:count])
+    return pa.Table.from_batches(batches).take(positions).combine_chunks().to_batches(), keys[positions]

@@ -1,0 +1,285 @@
+"""The source of rows in a classic or a Connect DataFrame."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql import types as T
+
+from sparkdl._counting import RowCounter
+from sparkdl._stopping import StopRequest
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io.options import SavedReaderSettings
+from sparkdl.data.io.sentences import TagRequest
+from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
+from sparkdl.data.names import match_batch, select_sources
+from sparkdl.data.schema import RowStorageSpec, require_columns_exactly_once
+from sparkdl.data.shards.memory_limit import name_memory_limit
+from sparkdl.data.shards.placement import Placement
+from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
+from sparkdl.data.spark import columns, parallelism
+from sparkdl.data.spark.files import get_saved_reader_settings
+from sparkdl.data.spark.libsvm import get_libsvm_sizes, resize_libsvm_columns
+from sparkdl.data.spark.materialize import to_arrow_field, write_shards
+from sparkdl.data.spark.parquet_types import read_footer_schema
+from sparkdl.data.spark.sampling import MAX_CHARS, detect_text_and_sparse_columns, read_columns, sample_strings
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.time_split import SAMPLED_TIMES, count_times, list_counted_columns
+from sparkdl.data.tabular.column_types import Kind
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.string_columns import Findings, examine_batches
+from sparkdl.data.text.detection import SAMPLE_ROWS
+from sparkdl.data.text.encoders import drop_unread_weights
+from sparkdl.errors import DataError
+from sparkdl.spark.jobs import is_connect_session
+from sparkdl.spark.session import get_default_parallelism
+from sparkdl.spark.supervision import supervise_session
+from sparkdl.spark.waits import watch_jobs
+from sparkdl.versions import to_arrow
+
+HEAD_BYTES = 16
+# For each type that `take` can collect without loss, the SQL of a value from which PyArrow restores it.
+TAKEN_TYPES = {"timestamp": "unix_micros({})", "date": "unix_date({})"} | dict.fromkeys(
+    ("void", "boolean", "byte", "short", "integer", "long", "float", "double", "decimal", "string", "binary"), "{}"
+)
+
+
+@dataclass
+class _Results:
+    """What jobs have found out so far. The sources of one DataFrame share it.
+
+    Attributes:
+        sample: The latest result of `read_sample` with the default size.
+        values: The results of `sample_values` by column.
+        count: The number of rows.
+    """
+
+    sample: pa.Table = field(default_factory=lambda: pa.table({}))
+    values: dict[str, pa.Array] = field(default_factory=dict)
+    count: int | None = None
+
+
+@dataclass(eq=False, repr=False)
+class SparkSource(Source):
+    """A Spark DataFrame, which keeps its sample and its row count to save jobs. See `Source` for the methods."""
+
+    _results: _Results = field(default_factory=_Results)
+
+    @contextmanager
+    def supervise(self) -> Iterator[StopRequest]:
+        with supervise_session(self.spark) as request, name_memory_limit(self.spark):
+            yield request
+
+    def match_columns(self, names: Sequence[str]) -> Source:
+        rows = columns.match_columns(self.rows, names)
+        return replace(self, data=rows, rows=rows)
+
+    def select(
+        self, spec: DataSpec, info: DataInfo | None = None, *, like: Source | None = None, names: Sequence[str] = ()
+    ) -> Source:
+        names = names or spec.required_columns
+        rows = columns.match_columns(self.rows, names)
+        if info is not None:
+            check_ml_attributes(rows, info, names)
+        rows = resize_libsvm_columns(rows, list_vector_sizes(info) if info else get_libsvm_sizes((like or self).rows))
+        return replace(self, data=rows, rows=rows, info=info)
+
+    def open_candidates(
+        self, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: TagRequest | None
+    ) -> Source:
+        return self.match_columns(draft.label_columns)
+
+    def read_columns(self, names: Sequence[str]) -> DataFrame:
+        return self.rows.select(*(columns.quote_name(name) for name in self.rows.columns if name in names))
+
+    def read_for(self, infos: Sequence[DataInfo]) -> DataFrame:
+        source: Source = self
+        for info in infos:
+            source = source.select(info.evaluation_spec, info)
+        return source.rows
+
+    def _get_field(self, position: int) -> pa.Field:
+        return _to_arrow_field(self.rows.schema[position])
+
+    def read_schema(self, name: str) -> pa.Schema:
+        return read_footer_schema(self.rows, name)
+
+    def get_reader_settings(self) -> SavedReaderSettings | None:
+        return get_saved_reader_settings(self.rows)
+
+    def read_sample(self, names: Sequence[str], count: int = SAMPLE_ROWS) -> pa.Table:
+        results = self._results
+        if {*names} <= {*results.sample.column_names}:
+            return results.sample[:count]
+        rows = columns.match_columns(self.rows, [name for name in names if name not in self.rows.columns])
+        fields = [rows.schema[name] for name in select_sources(rows.columns, names)]
+        sample, is_ordered = _collect_first_rows(rows, fields, count)
+        if len(sample) < count:
+            results.count = len(sample)
+        if count == SAMPLE_ROWS:
+            results.sample = sample = match_batch(sample, names)
+            strings = [f.name for f in sample.schema if pa.types.is_string(f.type) and is_ordered]
+            results.values |= {n: pc.utf8_slice_codeunits(sample[n].combine_chunks(), 0, MAX_CHARS) for n in strings}
+        return match_batch(sample, names)
+
+    def sample_values(self, names: Sequence[str]) -> dict[str, pa.Array]:
+        values = self._results.values
+        values |= sample_strings(self.rows, [name for name in names if name not in values])
+        return {name: values[name] for name in names}
+
+    def sample_rows(self, names: Sequence[str], count: int) -> list[Sequence[Any]]:
+        with read_columns(self.rows, names) as rows:
+            return list(rows.dropna().take(count))
+
+    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
+        (row,) = self.sample_rows(names, 1) or [[None] * len(names)]
+        return dict(zip(names, row, strict=True))
+
+    def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
+        with read_columns(self.rows, names) as rows:
+            return list(rows.dropna().select(*(F.size(f"c{i}") for i in range(len(names)))).take(LENGTH_ROWS))
+
+    def sample_uniformly(self, names: Sequence[str], count: int) -> list[pa.RecordBatch]:
+        require_columns_exactly_once(names, self.rows.columns)
+        rows, groups = columns.select_columns_as_arrays(self.rows, names)
+        total = self.count_rows()
+        with watch_jobs(self.spark, "sample the data"):
+            table = to_arrow(rows.sample(fraction=count / total, seed=0) if total > count else rows)
+        return [columns.split_arrays_into_columns(part, names, groups) for part in table.combine_chunks().to_batches()]
+
+    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
+        with read_columns(self.rows, list_counted_columns(spec), "find the latest rows") as rows:
+            found = rows.mapInArrow(partial(count_times, spec), "hash long, time double, rows long")
+            summed = found.groupBy("hash", "time").sum("rows").orderBy("hash").take(SAMPLED_TIMES)
+        return [(time, count) for _, time, count in summed]
+
+    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
+        return detect_text_and_sparse_columns(self.rows, names, missing_markers, sample=self.sample_values)
+
+    def examine_strings(
+        self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
+    ) -> dict[str, Findings]:
+        task = partial(_examine_partition, list(names), missing_markers, units)
+        with read_columns(self.rows, names, "find the formats of string columns") as rows:
+            found = rows.mapInArrow(task, "name string, finding array<string>, count long")
+            summed = found.groupBy("name", "finding").sum("count").collect()  # instead of rows for every partition
+        findings: dict[str, Findings] = {name: Counter() for name in names}
+        for name, finding, count in summed:
+            findings[name][tuple(finding)] += count
+        return findings
+
+    def iterate_distinct(self, names: Sequence[str], most: int, *, flattens: bool = False) -> Iterator[list[Any]]:
+        results = self._results
+        for name in names:
+            if len(results.sample) == results.count and name in results.sample.column_names and not flattens:
+                values = results.sample[name].unique().to_pylist()
+            else:
+                with read_columns(self.rows, [name], "list the labels") as rows:
+                    counts = rows.select(F.explode("c0").alias("c0")) if flattens else rows
+                    groups = counts.groupBy("c0").count().take(most + 2)  # which may include null and NaN
+                if len(groups) <= most and not flattens:
+                    results.count = sum(count for _, count in groups)
+                values = [value for value, _ in groups]
+            yield [value for value in values if value is not None and value == value][:most]
+
+    def count_rows(self, names: Sequence[str] = ()) -> int:
+        if self._results.count is None:
+            with read_columns(self.rows, (), "count the rows") as rows:
+                self._results.count = rows.count()
+        return self._results.count
+
+    def drop_null_rows(self, names: Sequence[str]) -> DataFrame:
+        return self.rows.dropna("all", subset=[columns.quote_name(name) for name in names if name in self.rows.columns])
+
+    def count_slots(self) -> int:
+        return get_default_parallelism(self.spark)
+
+    def guess_shard_count(self, spec: DataSpec, slots: int) -> int:
+        return parallelism.count_reading_tasks(self.rows, spec, slots)
+
+    def count_evaluation_tasks(self, info: DataInfo, row_operations: int) -> int:
+        spec = info.evaluation_spec
+        rows = self.match_columns(spec.required_columns).rows
+        require_columns_exactly_once(spec.required_columns, rows.columns)
+        return parallelism.count_evaluation_tasks(rows, spec, row_operations)
+
+    def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
+        counter = RowCounter(title, sum(split.count_rows() for split in self._open_splits(spec)))
+        is_connect = is_connect_session(self.spark)
+        return counter if is_connect else replace(counter, tally=self.spark.sparkContext.accumulator(0))
+
+    def _find_extreme_lengths(self, name: str) -> list[int | None]:
+        if not dict(self.rows.dtypes).get(name, "").startswith("array"):
+            return []
+        with read_columns(self.rows, [name], "measure the lists") as rows:
+            return list(rows.dropna().select(F.min(F.size("c0")), F.max(F.size("c0"))).collect()[0])
+
+    def _open_writer(
+        self, placement: Placement, valid: Source | None, broadcast: Broadcast
+    ) -> AbstractContextManager[Callable[..., Any]]:
+        def share_encoders(packings: Sequence[RowStorageSpec]) -> Any:
+            return broadcast(self.spark, list(map(drop_unread_weights, packings)))
+
+        def write(spec: DataSpec, **options: Any) -> Any:
+            share = share_encoders if select_pretrained(spec.columns) else None
+            held_out = None if valid is None else valid.rows
+            return write_shards(self.rows, spec, placement, valid_df=held_out, share=share, **self.fitted, **options)
+
+        return nullcontext(write)
+
+
+def _to_arrow_field(column: T.StructField) -> pa.Field:
+    try:
+        return to_arrow_field(column, "UTC")
+    except DataError:  # reported when the rows are read, if the column is used
+        return pa.field(column.name, pa.null())
+
+
+def _collect_first_rows(df: DataFrame, fields: Sequence[T.StructField], count: int) -> tuple[pa.Table, bool]:
+    """Collect up to `count` rows of some columns. Also return whether they are known to be the first ones.
+
+    `take` reads partitions in order until it has enough rows. Collecting as Arrow data is faster for nested values,
+    but reads from every partition, and keeps the rows that arrive first.
+    """
+    schema = pa.schema(map(_to_arrow_field, fields))
+    types = [T.NullType() if pa.types.is_null(own.type) else f.dataType for f, own in zip(fields, schema, strict=True)]
+    with read_columns(df, schema.names) as rows:
+        for i, kind in enumerate(types):
+            if (shortened := _shorten(f"c{i}", kind)) is not None:
+                rows = rows.withColumn(f"c{i}", shortened)
+        if not all(kind.typeName() in TAKEN_TYPES for kind in types):
+            return to_arrow(rows.limit(count)).rename_columns(schema.names), False
+        taken = rows.selectExpr(*(TAKEN_TYPES[t.typeName()].format(f"c{i}") for i, t in enumerate(types))).take(count)
+    return pa.table([pa.array([row[i] for row in taken], own.type) for i, own in enumerate(schema)], schema.names), True
+
+
+def _shorten(name: str, kind: T.DataType) -> Column | None:
+    """Return the first bytes of a column of files, so that a sample of photos fits in the driver's memory, or None."""
+    if kind == T.BinaryType():
+        return F.substring(name, 1, HEAD_BYTES)
+    for part in kind if isinstance(kind, T.StructType) else ():
+        if part.name in ("bytes", "data") and part.dataType == T.BinaryType():
+            return F.col(name).withField(part.name, F.substring(f"{name}.{part.name}", 1, HEAD_BYTES))
+    return F.lit(None) if kind == T.NullType() else None
+
+
+def _examine_partition(
+    names: list[str], missing: Sequence[str], units: Mapping[str, str], batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    findings = examine_batches((batch.rename_columns(names) for batch in batches), missing, units=units)
+    rows = [
+        {"name": name, "finding": list(each), "count": found[each]}
+        for name, found in findings.items()
+        for each in found
+    ]
+    if rows:
+        yield pa.RecordBatch.from_pylist(rows)
