@@ -76,13 +76,9 @@ def write_local_predictions(
     in_nanoseconds = {f.name for f in files.schema if pa.types.is_timestamp(f.type) and f.type.unit == "ns"}
     types |= {name: to_spark_compatible_type(scorer.arrow_schema.field(key).type) for key, name in added.items()}
     schema = pa.schema([(name, types[name]) for name in select_output_columns(list(types), inputs, output)])
-    require_earlier_predictions(
-        identify(output.path),
-        [Path(file.path).absolute().as_uri() for file in files._files],
-        list_marker_columns(list(types), inputs),
-        (),
-        keeps_input={*inputs} <= {*schema.names},
-    )
+    uris = [Path(file.path).absolute().as_uri() for file in files._files]
+    markers = list_marker_columns(list(types), inputs)
+    require_earlier_predictions(identify(output.path), uris, markers, (), keeps_input={*inputs} <= {*schema.names})
     unseen = Counter[str]()
     sizes = []
 

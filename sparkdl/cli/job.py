@@ -81,12 +81,9 @@ class TrainingJobResult(NamedTuple):
 
 def format_config(config: Config) -> str:
     """Format every configuration key as a `section.key = value` line, with credentials masked."""
-    return "\n".join(
-        f"{section}.{key} = {json.dumps(value)}"
-        for section, table in redact(to_dict(config)).items()
-        if section != "omitted"
-        for key, value in table.items()
-    )
+    tables = {section: table for section, table in redact(to_dict(config)).items() if section != "omitted"}
+    settings = {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
+    return "\n".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
 
 
 def format_layer_summary(task: FitSpec, parameters: bool = False) -> str:

@@ -115,11 +115,9 @@ class ConfigLocation(NamedTuple):
         """
         keys = list(known)
         closest = suggest_name(name, keys, cutoff=SUGGESTION_CUTOFF)
-        hint = (
-            f"did you mean {self.locate_child(closest).key}?"
-            if closest
-            else f"valid keys: {', '.join(keys) or 'none'}."
-        )
+        hint = f"valid keys: {', '.join(keys) or 'none'}."
+        if closest:
+            hint = f"did you mean {self.locate_child(closest).key}?"
         return self._build_error_with_file_name(f"unknown key {self.locate_child(name).key}; {hint}")
 
     def build_choice_error(self, options: Iterable[str], value: Any) -> ConfigError:

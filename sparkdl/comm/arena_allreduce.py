@@ -55,11 +55,8 @@ class SharedMemoryAllreduce:
             execute_schedule(t, compile_schedule(self.between, t.rank, t.size, vec.size, vec.size), vec, op, tag)
             return
         try:
-            if (
-                len(layout.ranks_by_host) == 1
-                and is_small_vector(t.size, vec.nbytes)
-                and vec.nbytes <= t.arena.slot_bytes
-            ):
+            is_small = is_small_vector(t.size, vec.nbytes) and vec.nbytes <= t.arena.slot_bytes
+            if len(layout.ranks_by_host) == 1 and is_small:
                 _allreduce_small_vector(t.arena, vec, op, tag)
             else:
                 _PipelinedAllreduce(t, t.arena, layout, self.between, vec, op, tag).run()

@@ -62,11 +62,9 @@ class _SymbolicRankState:
 
     @property
     def wait_reason(self) -> str:
-        what = (
-            f"waits for rank {self.pending[0].peer}"
-            if self.pending
-            else f"has {self.unsent} sends that nobody receives"
-        )
+        what = f"has {self.unsent} sends that nobody receives"
+        if self.pending:
+            what = f"waits for rank {self.pending[0].peer}"
         return f"rank {self.rank}, step {self.at}, {what}"
 
 
@@ -150,8 +148,7 @@ class _SymbolicCollectiveExecutor:
         if a.ranks & b.ranks:
             raise ScheduleError(
                 f"rank {state.rank}, step {state.at}: the data of the ranks in bit mask {a.ranks & b.ranks:b} "
-                f"is added twice. "
-                "Each rank must contribute to a sum exactly once."
+                "is added twice. Each rank must contribute to a sum exactly once."
             )
         form = self.forms.setdefault((a.form, b.form), len(self.states) + len(self.forms))
         return SymbolicSum(a.ranks | b.ranks, form)

@@ -152,11 +152,8 @@ def choose_algorithms_by_size(
         first = min(ranked, key=seconds.__getitem__)
         # The ring loads all links evenly and keeps its peers, so beyond the benchmarked sizes it wins ties against
         # other message-based algorithms.
-        rings = [
-            e
-            for e in ranked
-            if e.name == "ring" and nbytes >= uncorrected_bytes and seconds[e] <= NOISE * seconds[first]
-        ]
+        is_uncorrected = nbytes >= uncorrected_bytes
+        rings = [e for e in ranked if e.name == "ring" and is_uncorrected and seconds[e] <= NOISE * seconds[first]]
         best.append(rings[0] if rings and first.name != "shared" else first)
     rows = []
     for i, (nbytes, candidate) in enumerate(zip(LENGTHS, best, strict=True)):

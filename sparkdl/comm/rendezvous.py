@@ -97,11 +97,9 @@ def connect(
     listener, infos = _exchange_addresses(rank, size, allgather, options, None if on_demand else peers, on_demand)
     me = infos[rank]
     local = [info.rank for info in infos if info is not me and info.memory and me.memory and info.host == me.host]
-    addresses = {
-        info.rank: (info.address, info.port)
-        for info in infos
-        if info is not me and (_wants_connection_to(me, info) or _wants_connection_to(info, me))
-    }
+    others = [info for info in infos if info is not me]
+    linked = [info for info in others if _wants_connection_to(me, info) or _wants_connection_to(info, me)]
+    addresses = {info.rank: (info.address, info.port) for info in linked}
     options = replace(options, streams=min(info.streams for info in infos))
     with ExitStack() as cleanup:
         cleanup.enter_context(listener)

@@ -111,14 +111,10 @@ class ModelConfig:
 
         Empty if the network is given as a list of layers.
         """
-        return (
-            {}
-            if self.layers
-            else {
-                **get_parameter_defaults(find_model_builder(self, allow_model_function_import(self))),
-                **self.args,
-            }
-        )
+        if self.layers:
+            return {}
+        builder = find_model_builder(self, allow_model_function_import(self))
+        return {**get_parameter_defaults(builder), **self.args}
 
     def build_network(self, in_shape: Shape, classes: int) -> Layer:
         """Build the network that this [model] section describes.
@@ -136,11 +132,8 @@ class ModelConfig:
         if self.layers:
             return Sequential(self.layers)
         builder = find_model_builder(self, allow_model_function_import(self))
-        given = {
-            key: value
-            for key, value in zip(INFERRED_ARGUMENTS, (in_shape, classes), strict=True)
-            if _accepts_keyword(builder, key)
-        }
+        inferred = dict(zip(INFERRED_ARGUMENTS, (in_shape, classes), strict=True))
+        given = {key: value for key, value in inferred.items() if _accepts_keyword(builder, key)}
         try:
             net = builder(**given, **self.args)
         except (TypeError, ValueError) as e:
@@ -238,11 +231,8 @@ def _convert_network_builder_arguments(
 ) -> dict[str, Any]:
     """Validate and convert [model] options against the signature of the function that builds the network."""
     parameters, hints = inspect.signature(builder).parameters, _resolve_type_hints(builder)
-    named = {
-        n: p
-        for n, p in parameters.items()
-        if n not in INFERRED_ARGUMENTS and p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)
-    }
+    explicit = {n: p for n, p in parameters.items() if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)}
+    named = {n: p for n, p in explicit.items() if n not in INFERRED_ARGUMENTS}
     for name in table:
         if name == "pretrained" and not _accepts_keyword(builder, name):
             raise where.locate_child(name).error(f"is no argument of this network. Write {PRETRAINED_HINT}.")
@@ -303,11 +293,8 @@ def _parse_lr_schedule(value: Any, where: ConfigLocation) -> Schedule:
                 raise where.build_unknown_key_error(key, known)
     schedule: Schedule = _SCHEDULES.convert(Schedule, rest, where)
     kinds = {name: config_key.kind for name, config_key in list_config_keys(WarmUp).items()}
-    warm = {
-        n: _SCHEDULES.convert(kinds[n], value[key], where.locate_child(key))
-        for key, n in WARM_UP.items()
-        if key in value
-    }
+    present = {n: key for key, n in WARM_UP.items() if key in value}
+    warm = {n: _SCHEDULES.convert(kinds[n], value[key], where.locate_child(key)) for n, key in present.items()}
     try:
         return WarmUp(**warm, then=schedule) if warm else schedule
     except ValueError as e:

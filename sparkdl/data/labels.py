@@ -39,11 +39,8 @@ def find_label_typos(rows_per_label: Mapping[Any, int]) -> Iterator[str]:
         folded = unicodedata.normalize("NFKC", label).casefold().strip(" .")
         similar = spellings.setdefault(folded, label) if len(folded) > 1 else label
         if similar == label and count <= MAX_TYPO_ROWS and len(texts) <= MAX_COMPARED:
-            frequent = [
-                other
-                for other, more in texts.items()
-                if more >= MIN_FREQUENCY_RATIO * count and other != label and not _differ_in_meaning(label, other)
-            ]
+            common = [other for other, more in texts.items() if more >= MIN_FREQUENCY_RATIO * count]
+            frequent = [other for other in common if other != label and not _differ_in_meaning(label, other)]
             similar = find_closest_choice(label, frequent, cutoff=MIN_SIMILARITY) or label
         if similar != label:
             yield (

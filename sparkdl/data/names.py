@@ -94,11 +94,8 @@ def unify_spellings(files: Collection[Sequence[str]]) -> dict[str, str]:
     """Map the column names of all files to their first spelling. Names that one file has in two cases stay apart."""
     twins = {name for names in files for name, count in Counter(map(str.lower, names)).items() if count > 1}
     first: dict[str, str] = {}
-    return {
-        name: name if name.lower() in twins else first.setdefault(name.lower(), name)
-        for names in files
-        for name in names
-    }
+    spellings = [name for names in files for name in names]
+    return {name: name if name.lower() in twins else first.setdefault(name.lower(), name) for name in spellings}
 
 
 def match_batch(rows: Rows, names: Collection[str], case_sensitive: bool = False) -> Rows:

@@ -107,12 +107,9 @@ def scale_to_large_batches(
 def set_batch_size(training: Training, batch_size: int, info: DataInfo, model: Model) -> Training:
     """Return the options with a batch size, with microbatches, and without a tiny last minibatch."""
     full_steps, rest = divmod(info.train_rows, batch_size)
-    return replace(
-        training,
-        batch_size=batch_size,
-        steps_per_epoch=full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None,
-        microbatch_size=training.microbatch_size or _choose_microbatch_size(model),
-    )
+    steps = full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None
+    microbatch_size = training.microbatch_size or _choose_microbatch_size(model)
+    return replace(training, batch_size=batch_size, steps_per_epoch=steps, microbatch_size=microbatch_size)
 
 
 def grow_rate(batch_size: int, reference: int, most: float) -> float:

@@ -138,12 +138,9 @@ def _check_blas_thread_count(host_infos: Sequence[HostInfo], cpus: float) -> Che
     value = f"{most.blas_threads} in a task of {cpus} core{'s' * (cpus != 1)}"
     if most.blas_threads == math.ceil(cpus):
         return CheckResult("BLAS threads", "ok", value)
-    return CheckResult(
-        "BLAS threads",
-        "warning",
-        f"{value}, on {most.host}",
-        f"set spark.executorEnv.OMP_NUM_THREADS={math.ceil(cpus)}, and unset OPENBLAS_NUM_THREADS and MKL_NUM_THREADS",
-    )
+    limit = f"set spark.executorEnv.OMP_NUM_THREADS={math.ceil(cpus)}"
+    remedy = f"{limit}, and unset OPENBLAS_NUM_THREADS and MKL_NUM_THREADS"
+    return CheckResult("BLAS threads", "warning", f"{value}, on {most.host}", remedy)
 
 
 def find_min_task_memory(host_infos: Sequence[HostInfo], container_bytes: int | None) -> tuple[int, str] | None:
@@ -156,12 +153,8 @@ def find_min_task_memory(host_infos: Sequence[HostInfo], container_bytes: int | 
 def _check_memory(host_infos: Sequence[HostInfo], container_bytes: int | None) -> CheckResult:
     least = find_min_task_memory(host_infos, container_bytes)
     if least is None:
-        return CheckResult(
-            "memory",
-            "warning",
-            f"unknown: {_format_probe_result(host_infos[0].memory_bytes)}",
-            "check the free memory on the nodes",
-        )
+        finding = f"unknown: {_format_probe_result(host_infos[0].memory_bytes)}"
+        return CheckResult("memory", "warning", finding, "check the free memory on the nodes")
     value = f"{_format_gigabytes(least[0])} per Python worker, on {least[1]}"
     if least[0] >= MIN_MEMORY_BYTES:
         return CheckResult("memory", "ok", value)

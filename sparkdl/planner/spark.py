@@ -63,11 +63,9 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     measure = partial(_measure_step_times_in_task, _choose_timing_method(task, memory_bytes), task)
     steps = run_in_spark_tasks(context, measure, tasks)
     network = getattr(config.strategy, "network", TransportOptions())
-    trials = (
-        []
-        if slots.dynamic and tasks == 1
-        else run_network_probe(context, tasks, select_interface_toward_driver(network, backend.driver_host))
-    )
+    trials = []
+    if not (slots.dynamic and tasks == 1):
+        trials = run_network_probe(context, tasks, select_interface_toward_driver(network, backend.driver_host))
     if trials and trials[0].separated:
         raise TrainingError(f"Cannot benchmark the network between Spark tasks: {trials[0].separated}. {DOCTOR}.")
     hosts = len({fact.host for fact in facts})

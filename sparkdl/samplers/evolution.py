@@ -100,11 +100,10 @@ class Evolution(base._CheckedSampler):
         keys = [LAYERS_KEY, *space]
         for _ in range(TRIES):
             key = LAYERS_KEY if rng.random() < 0.5 else keys[rng.integers(len(keys))]
-            new = (
-                mutate_layers(values[LAYERS_KEY], rng)
-                if key == LAYERS_KEY
-                else problem.space.distributions[key].value_at_quantile(rng.random())
-            )
+            if key == LAYERS_KEY:
+                new = mutate_layers(values[LAYERS_KEY], rng)
+            else:
+                new = problem.space.distributions[key].value_at_quantile(rng.random())
             changed = {**values, key: new}
             work = problem.work(changed)
             if work is not None and work <= max_work and json.dumps(changed) != json.dumps(values):

@@ -89,9 +89,8 @@ class PopulationBased(base._CheckedSampler):
             if distribution.continuous:
                 resample_draw, u, factor_draw = rng.random(3)
                 factor = FACTORS[int(factor_draw * len(FACTORS))]
-                changed[key] = (
-                    distribution.value_at_quantile(u)
-                    if resample_draw < self.resample
-                    else distribution.scale_and_clip(values[key], factor)
-                )
+                if resample_draw < self.resample:
+                    changed[key] = distribution.value_at_quantile(u)
+                else:
+                    changed[key] = distribution.scale_and_clip(values[key], factor)
         return changed

@@ -76,11 +76,8 @@ class CollectiveScheduleSimulator:
         if self._message_count > MAX_SIMULATED_MESSAGES and self.formula is not None:
             duration = self.formula()
         elif self._message_count <= MAX_EXACT_MESSAGES or len(self._durations) < SAMPLE_RUNS:
-            ends = np.array(
-                simulate_collective_finish_times(
-                    self._communication_rounds_by_rank, self.itemsize, self.cluster, starts
-                )
-            )
+            by_rank = self._communication_rounds_by_rank
+            ends = np.array(simulate_collective_finish_times(by_rank, self.itemsize, self.cluster, starts))
             self._durations.append(float(ends.max() - starts.max()))
             return ends
         else:

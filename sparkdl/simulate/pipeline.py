@@ -124,11 +124,10 @@ class SimulatedPipeline(SimulatedStrategy):
             last_s = slowest * BACKWARD_FRACTION / count  # backward time of one microbatch
             ends = np.repeat(reduction.simulate_finish_times(ends[::parts], last_s), parts)
             for part in scalar_sums:
-                ends = (
-                    np.repeat(part.simulate_finish_times(ends[::parts]), parts)
-                    if self.asynchronous
-                    else part.simulate_finish_times(ends)
-                )
+                if self.asynchronous:
+                    ends = np.repeat(part.simulate_finish_times(ends[::parts]), parts)
+                else:
+                    ends = part.simulate_finish_times(ends)
             clocks = ends
         sent = reduction.sent_bytes + sum(part.sent_bytes for part in scalar_sums)
         sent += 2 * count * self.message_bytes * (stages - 1) / stages

@@ -135,11 +135,8 @@ class _Translator:
 
     def add_scope(self, prefix: str, suffix: str = "", renamed: Mapping[str, str] | None = None) -> None:
         """Let the settings with this prefix and suffix override those of earlier scopes."""
-        found = {
-            name.removeprefix(prefix).removesuffix(suffix): name
-            for name in self.values
-            if name.startswith(prefix) and name.endswith(suffix)
-        }
+        scoped = [name for name in self.values if name.startswith(prefix) and name.endswith(suffix)]
+        found = {name.removeprefix(prefix).removesuffix(suffix): name for name in scoped}
         self.names |= {new: found[old] for old, new in (renamed or {}).items() if old in found} | found
 
     def get(self, name: str) -> str:

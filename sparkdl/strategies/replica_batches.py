@@ -29,13 +29,9 @@ def grow_batches(task: FitSpec, replicas: int, *, adds_epochs: bool = True) -> F
     schedule = task.schedule
     if isinstance(schedule, WarmUp):
         schedule = replace(schedule, epochs=schedule.epochs * epochs / training.epochs)
-    return replace(
-        task,
-        training=replace(training, batch_size=batch_size, steps_per_epoch=steps, epochs=epochs),
-        optimizer=replace(cast(Muon, task.optimizer), lr=lr),
-        schedule=schedule,
-        _local_steps=policy,
-    )
+    grown = replace(training, batch_size=batch_size, steps_per_epoch=steps, epochs=epochs)
+    optimizer = replace(cast(Muon, task.optimizer), lr=lr)
+    return replace(task, training=grown, optimizer=optimizer, schedule=schedule, _local_steps=policy)
 
 
 def stretch_patience(callbacks: Sequence[Callback], given: Sequence[Callback], factor: float) -> Sequence[Callback]:

@@ -302,11 +302,8 @@ class FitSpec:
     def sparse_embeddings(self) -> SparseEmbeddings | None:
         """The embedding tables that are updated sparsely, or None if all updates are dense."""
         t = self.training
-        if (
-            t.embedding_updates == "dense"
-            or t.virtual_workers is not None
-            or not isinstance(self.optimizer, ElementwiseOptimizer | Muon)
-        ):
+        can_update_rows = isinstance(self.optimizer, ElementwiseOptimizer | Muon)
+        if t.embedding_updates == "dense" or t.virtual_workers is not None or not can_update_rows:
             return None
         return SparseEmbeddings.find_in_model(self.model, t.batch_size * t.accumulate, info=self.info)
 

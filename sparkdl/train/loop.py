@@ -181,11 +181,10 @@ class TrainingLoop:
         """Write a checkpoint if one is due after the last update or epoch."""
         if self.checkpoints is not None:
             self.callbacks.store_callback_states(self.run)
-            (
-                self.checkpoints.save_after_step_if_due
-                if self.run.step_in_epoch
-                else self.checkpoints.save_after_epoch_if_due
-            )(self.run, self._last_step_updates)
+            if self.run.step_in_epoch:
+                self.checkpoints.save_after_step_if_due(self.run, self._last_step_updates)
+            else:
+                self.checkpoints.save_after_epoch_if_due(self.run, self._last_step_updates)
 
     @contextmanager
     def save_if_failing(self) -> Iterator[None]:

@@ -265,8 +265,7 @@ def _apply_model_overrides(model: Any, keys: Mapping[str, Any], where: ConfigLoc
     if isinstance(model, Layer) or is_torch_module(model) or not callable(model):
         raise ConfigError(
             f"{where.source}: cannot search model.{next(iter(keys))}, because the network is already built. "
-            "Pass a zoo name "
-            "or a builder function (in_shape, classes, ...) -> Layer instead."
+            "Pass a zoo name or a builder function (in_shape, classes, ...) -> Layer instead."
         )
     return _bind_model_builder_arguments(model, keys, where)
 

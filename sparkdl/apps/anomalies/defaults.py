@@ -53,8 +53,6 @@ def choose_defaults(info: DataInfo, is_warm_start: bool, given: Training) -> Def
     epochs = apply_default(given.epochs, min(max(round(UPDATES / steps), MIN_EPOCHS), MAX_EPOCHS))
     # A last minibatch of a few rows would be mostly noise.
     has_small_rest = given.accumulate == 1 and steps * batch_size < rows
-    return Defaults(
-        AdamW(lr / 2 if is_warm_start else lr, weight_decay=0.01),
-        WarmUp(epochs=0.05 * epochs, then=Cosine()),
-        Training(epochs=epochs, batch_size=batch_size, steps_per_epoch=steps if has_small_rest else None),
-    )
+    training = Training(epochs=epochs, batch_size=batch_size, steps_per_epoch=steps if has_small_rest else None)
+    optimizer = AdamW(lr / 2 if is_warm_start else lr, weight_decay=0.01)
+    return Defaults(optimizer, WarmUp(epochs=0.05 * epochs, then=Cosine()), training)

@@ -101,11 +101,8 @@ class Denoiser(nn.Layer):
         if self.dim:
             shapes |= {"code": (self.hidden, self.dim), "expand": (self.dim, self.hidden)}
             shapes |= {"decode": (self.hidden, self.hidden)}
-        specs = {
-            f"{name}/{key}": spec
-            for name, (fan_in, units) in shapes.items()
-            for key, spec in nn.Dense(units).declare_params((fan_in,)).items()
-        }
+        by_layer = {name: nn.Dense(units).declare_params((fan_in,)) for name, (fan_in, units) in shapes.items()}
+        specs = {f"{name}/{key}": spec for name, own in by_layer.items() for key, spec in own.items()}
         specs["input/b"] = ParamSpec((self.hidden + self.dim,), nn.initializers.Zeros())
         # A row of a table E holds the input weights, the output weights and the output bias of a value or a state.
         # Fine-tuning appends rows for new categories.

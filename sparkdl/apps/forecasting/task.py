@@ -181,12 +181,10 @@ class Forecasting(HistoryTask[TimeSeries]):
         batch_size = max(min(max(rows // 64, 32), 512), min(rows // 2000, 4096))
         updates = UPDATES // 2 if is_warm_start else UPDATES
         epochs = min(math.ceil(updates * batch_size / rows), MAX_EPOCHS)
-        return Defaults(
-            AdamW(5e-4 if is_warm_start else 1.5e-3, weight_decay=0.1),
-            WarmUp(epochs=min(0.1 * epochs, 0.5), then=Cosine()),
-            Training(epochs, batch_size, clip=Clip(norm=1.0)),
-            [BestModel("val_loss")] if info.valid_rows and rows < ENOUGH_WINDOWS else [],
-        )
+        optimizer = AdamW(5e-4 if is_warm_start else 1.5e-3, weight_decay=0.1)
+        schedule = WarmUp(epochs=min(0.1 * epochs, 0.5), then=Cosine())
+        callbacks = [BestModel("val_loss")] if info.valid_rows and rows < ENOUGH_WINDOWS else []
+        return Defaults(optimizer, schedule, Training(epochs, batch_size, clip=Clip(norm=1.0)), callbacks)
 
     def count_independent_examples(self, examples: int) -> float:
         """Count the horizons that do not overlap. The further windows of a series start about one step apart."""

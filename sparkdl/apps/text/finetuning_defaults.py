@@ -49,11 +49,9 @@ def fill_finetuning_defaults(
     base = min(lrs.values())
     training = apply_defaults(components.training, epochs=EPOCHS)
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": own.others}).items()}
-    return components._replace(
-        optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
-        schedule=components.schedule or build_finetuning_schedule(training),
-        training=training,
-    )
+    optimizer = components.optimizer or AdamW(base, weight_decay=0.0, rates=rates)
+    schedule = components.schedule or build_finetuning_schedule(training)
+    return components._replace(optimizer=optimizer, schedule=schedule, training=training)
 
 
 def build_finetuning_schedule(training: Training) -> WarmUp:

@@ -44,10 +44,9 @@ class Topology(ABC):
 
 def build_directed_neighbours(rank: int, size: int, targets: Iterable[int], sources: Iterable[int]) -> Neighbours:
     """Build a rank's sorted neighbor lists, dropping duplicates and the rank itself."""
-    return Neighbours(
-        tuple(sorted({*targets} - {rank}, key=lambda peer: (peer - rank) % size)),
-        tuple(sorted({*sources} - {rank}, key=lambda peer: (rank - peer) % size)),
-    )
+    ahead = sorted({*targets} - {rank}, key=lambda peer: (peer - rank) % size)
+    behind = sorted({*sources} - {rank}, key=lambda peer: (rank - peer) % size)
+    return Neighbours(tuple(ahead), tuple(behind))
 
 
 def build_undirected_neighbours(rank: int, size: int, peers: Iterable[int]) -> Neighbours:

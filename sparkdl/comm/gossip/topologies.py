@@ -186,12 +186,10 @@ def _draw_partners(seed: int, step: int, size: int) -> tuple[int, ...]:
 def _draw_destination_ranks(seed: int, step: int, size: int, out_degree: int) -> tuple[tuple[int, ...], ...]:
     rng = np.random.default_rng((seed, step))
     # Shifts of 1 to size - 1 exclude the rank itself.
-    return tuple(
-        tuple((rank + 1 + s) % size for s in rng.choice(size - 1, out_degree, replace=False).tolist())
-        if out_degree
-        else ()
-        for rank in range(size)
-    )
+    if not out_degree:
+        return ((),) * size
+    shifts = [rng.choice(size - 1, out_degree, replace=False).tolist() for _ in range(size)]
+    return tuple(tuple((rank + 1 + s) % size for s in own) for rank, own in enumerate(shifts))
 
 
 @lru_cache(maxsize=64)

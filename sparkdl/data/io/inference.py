@@ -174,11 +174,8 @@ class TypeInference:
         texts = (self._replace_missing_markers_with_null(name, column) if numbers is None else column).drop_null()
         if not len(texts):
             return ColumnTypeCandidates(None, True, quoted)
-        if (
-            role == "unused"
-            and name not in self.roles
-            and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py()
-        ):
+        is_unused = role == "unused" and name not in self.roles
+        if is_unused and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py():
             return ColumnTypeCandidates({}, True, quoted)  # postal codes and phone numbers must reach the output intact
         parsed = _parse_in_each_format(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
         profile = ColumnTypeCandidates({key: values.type for key, values in parsed.items()}, True, quoted)

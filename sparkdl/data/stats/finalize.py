@@ -122,11 +122,9 @@ def update_shard_counts(
     info: DataInfo, handles: Sequence[ShardHandle], placement: Placement, *, previous: Sequence[ShardHandle] = ()
 ) -> DataInfo:
     """Return `info` with the row counts of new shards. Raise TrainingError if the `previous` shards had other rows."""
-    counted = replace(
-        info,
-        train_counts=tuple(handle.train.rows for handle in handles),
-        valid_counts=tuple(handle.valid.rows for handle in handles),
-    )
+    train_counts = tuple(handle.train.rows for handle in handles)
+    valid_counts = tuple(handle.valid.rows for handle in handles)
+    counted = replace(info, train_counts=train_counts, valid_counts=valid_counts)
     if placement.spreads_copies:  # the training rows have new hashes
         is_same = (counted.train_rows, counted.valid_rows) == (info.train_rows, info.valid_rows)
     else:

@@ -155,11 +155,9 @@ def set_generation_options(info: DataInfo, options: Mapping[str, Any]) -> DataIn
 
 def encoders_to_tensors(info: DataInfo) -> dict[str, Array]:
     """Serialize the pretrained encoders as tensors to save with a model. Names start with the encoder's index."""
-    return {
-        f"{number}/{name}": tensor
-        for number, encoder in enumerate(drop_fine_tuned_encoder_weights(info).encoders.values())
-        for name, tensor in encoder.to_tensors().items()
-    }
+    kept = drop_fine_tuned_encoder_weights(info).encoders.values()
+    by_encoder = [encoder.to_tensors() for encoder in kept]
+    return {f"{number}/{name}": tensor for number, own in enumerate(by_encoder) for name, tensor in own.items()}
 
 
 def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> DataInfo:
@@ -176,11 +174,10 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
     encoders = {}
     for number, feature in enumerate(list_pretrained_features(info)):
         name = feature.column.name
-        encoder = (
-            _load_column_encoder(name, feature.kind, feature.revision, feature.tokenizer_version)
-            if tensors is None
-            else _load_encoder_from_tensors(number, tensors)
-        )
+        if tensors is None:
+            encoder = _load_column_encoder(name, feature.kind, feature.revision, feature.tokenizer_version)
+        else:
+            encoder = _load_encoder_from_tensors(number, tensors)
         if encoder.revision != feature.revision:
             raise ConfigError(
                 f"Column {name!r} was trained with revision {feature.revision} of {feature.kind.encoder}, but the "
@@ -251,12 +248,8 @@ def _adapt_processor(encoder: Encoder, kind: PretrainedKind, spec: DataSpec) -> 
     """
     from sparkdl.pretrained import ImageProcessor
 
-    if (
-        isinstance(kind, Text)
-        and kind.is_fine_tuned
-        and not kind.max_length
-        and getattr(encoder.net, "is_rotary", False)
-    ):
+    is_rotary = getattr(encoder.net, "is_rotary", False)
+    if isinstance(kind, Text) and kind.is_fine_tuned and not kind.max_length and is_rotary:
         return encoder.with_max_length(min(encoder.in_shape[0], TUNED_LENGTH))
     if not isinstance(processor := encoder.processor, ImageProcessor):
         return encoder

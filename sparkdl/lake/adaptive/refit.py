@@ -74,11 +74,8 @@ class LastRefit:
     def from_fit(cls, task: FitSpec, model: TrainedModel, statistics: Mapping[str, Any], rows: int) -> LastRefit:
         """Record a fit from scratch: its hyperparameters, and the column ranges in the reference `statistics`."""
         columns = ReferenceStatistics.from_json(statistics).columns
-        ranges = {
-            name: (d.low, d.high)
-            for name, d in columns.items()
-            if isinstance(d, NumericHistogram) and d.low is not None and d.high is not None
-        }
+        histograms = {name: d for name, d in columns.items() if isinstance(d, NumericHistogram)}
+        ranges = {name: (d.low, d.high) for name, d in histograms.items() if d.low is not None and d.high is not None}
         empty = [name for name, d in columns.items() if d.missing == d.total_row_count]
         untyped = [name for name in empty if isinstance(columns[name], NumericHistogram)]
         lr, batch_size = task.update_settings or (task.optimizer.lr, task.training.batch_size)

@@ -152,13 +152,9 @@ class AdaptiveTrainer:
     def _train(self, selection: Selection) -> AdaptedModel:
         state = self._state
         if self.start is None:
-            return self._refit(
-                selection,
-                None,
-                "there is no version to start from"
-                if self._parent is None
-                else "the features, the network or the loss have changed",
-            )
+            if self._parent is None:
+                return self._refit(selection, None, "there is no version to start from")
+            return self._refit(selection, None, "the features, the network or the loss have changed")
         if state is None:
             return self._refit(selection, None, "the previous version has no adaptive state")
         if misfit := self._find_misfit(selection, self.start):

@@ -72,11 +72,8 @@ class PartitionChanges(NamedTuple):
     removed: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        parts = [
-            f"{len(values)} {name} ({format_partition_values(values)})"
-            for name, values in zip(self._fields, self, strict=True)
-            if values
-        ]
+        groups = zip(self._fields, self, strict=True)
+        parts = [f"{len(values)} {name} ({format_partition_values(values)})" for name, values in groups if values]
         return f"partitions: {', '.join(parts) or 'no change'}"
 
 

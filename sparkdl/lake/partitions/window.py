@@ -102,10 +102,9 @@ def plan_training_window(
     if known and config.first:  # partitions before the first version's window are not late arrivals
         new = tuple(v for v in changes.new if manifest.to_sort_key(v) >= manifest.to_sort_key(known[0]))
         changes = changes._replace(new=new)
-    changes = changes._replace(
-        new=select_labeled(manifest, changes.new, manifest.until, label_delay),
-        changed=select_labeled(manifest, changes.changed, manifest.until, label_delay),
-    )
+    new = select_labeled(manifest, changes.new, manifest.until, label_delay)
+    changed = select_labeled(manifest, changes.changed, manifest.until, label_delay)
+    changes = changes._replace(new=new, changed=changed)
     held_out = _take_last(changes.new, evaluation.holdout)
     fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=manifest.to_sort_key)
     if held_out:  # a model in production has only the labels that were complete when the rows arrived

@@ -29,12 +29,10 @@ def withdraw_later_versions(registry: History, status: RegistryStatus, target: V
     """Withdraw the versions that were promoted after `target`, and hold the partitions that only they have learned."""
     names = {p.version for p in registry.promotions() if p.version > target.name} - status.withdrawn.keys()
     held = _list_learned_partitions(registry, (v for v in registry.versions() if v.name in names), target, reason)
-    return replace(
-        status,
-        withdrawn={**status.withdrawn, **dict.fromkeys(sorted(names), reason)},
-        quarantine=(*(entry for entry in status.quarantine if entry.partition not in held), *held.values()),
-        accepted={value: digest for value, digest in status.accepted.items() if value not in held},
-    )
+    withdrawn = {**status.withdrawn, **dict.fromkeys(sorted(names), reason)}
+    others = [entry for entry in status.quarantine if entry.partition not in held]
+    still_accepted = {value: digest for value, digest in status.accepted.items() if value not in held}
+    return replace(status, withdrawn=withdrawn, quarantine=(*others, *held.values()), accepted=still_accepted)
 
 
 def reinstate_version(registry: History, status: RegistryStatus, target: Version) -> RegistryStatus:
@@ -48,11 +46,9 @@ def reinstate_version(registry: History, status: RegistryStatus, target: Version
                 lineage.add(version.parent)
     trained = _try_read_manifest(registry, target)
     released = [] if trained is None else status.list_held_partitions(trained)
-    return replace(
-        status,
-        withdrawn={name: reason for name, reason in status.withdrawn.items() if name not in lineage},
-        quarantine=tuple(entry for entry in status.quarantine if entry.partition not in released),
-    )
+    withdrawn = {name: reason for name, reason in status.withdrawn.items() if name not in lineage}
+    quarantine = tuple(entry for entry in status.quarantine if entry.partition not in released)
+    return replace(status, withdrawn=withdrawn, quarantine=quarantine)
 
 
 def _list_learned_partitions(

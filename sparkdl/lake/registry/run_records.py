@@ -124,11 +124,8 @@ def _read_records(registry: RegistryReader, names: list[str]) -> dict[str, RunRe
             return None
 
     with ThreadPoolExecutor(READERS) as pool:
-        return {
-            name: record
-            for name, record in zip(names, pool.map(read_record_or_warn, names), strict=True)
-            if record is not None
-        }
+        results = zip(names, pool.map(read_record_or_warn, names), strict=True)
+        return {name: record for name, record in results if record is not None}
 
 
 def _build_record_path(registry: RegistryReader, *names: str) -> str:

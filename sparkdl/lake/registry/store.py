@@ -408,10 +408,8 @@ class Registry(RegistryReader):
     def _list_version_folders(self) -> dict[str, bool]:
         """Map each version folder's name, in ascending order, to whether it has a `version.json`."""
         if not isinstance(self.files, ObjectStoreFiles):
-            return {
-                name: self.files.exists(self._join_to_root("versions", name, VERSION))
-                for name in self._list_numbered_entries("versions")
-            }
+            numbered = self._list_numbered_entries("versions")
+            return {name: self.files.exists(self._join_to_root("versions", name, VERSION)) for name in numbered}
         paths = {file.name for file in self.files.walk(self._join_to_root("versions"))}
         names = sorted({path[:6] for path in paths if re.match(r"\d{6}/", path)})
         return {name: f"{name}/{VERSION}" in paths for name in names}

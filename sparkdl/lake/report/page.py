@@ -196,11 +196,8 @@ def _build_metric_chart_series(records: Sequence[RunRecord], metric: str, sign: 
         score = evaluation["score"]
         version = record.get("version", "")
         if isinstance(score.get("champion"), int | float):
-            old.append(
-                ChartPoint(
-                    i, score["champion"], "old", f"{record['as_of']}: {format_number(score['champion'])}, production"
-                )
-            )
+            tooltip = f"{record['as_of']}: {format_number(score['champion'])}, production"
+            old.append(ChartPoint(i, score["champion"], "old", tooltip))
         if isinstance(score["challenger"], int | float):
             kind = "new" if record["decision"] == "promoted" else "kept"
             text = f"{record['as_of']}: {format_number(score['challenger'])}, {version}"
@@ -225,8 +222,5 @@ def _build_drift_chart_points(records: Sequence[RunRecord]) -> list[ChartPoint]:
 
 
 def _build_row_count_chart_points(records: Sequence[RunRecord]) -> list[ChartPoint]:
-    return [
-        ChartPoint(i, record["rows"], "bar", f"{record['as_of']}: {record['rows']:,}")
-        for i, record in enumerate(records)
-        if record.get("rows")
-    ]
+    counted = [(i, record) for i, record in enumerate(records) if record.get("rows")]
+    return [ChartPoint(i, record["rows"], "bar", f"{record['as_of']}: {record['rows']:,}") for i, record in counted]

@@ -92,11 +92,9 @@ def train_candidate(
         )
     optimizer = None
     if config.registry.optimizer_state:
-        before = (
-            None
-            if parent_version is None
-            else read_optimizer_state(registry.files, posixpath.join(parent_version.folder, OPTIMIZER))
-        )
+        before = None
+        if parent_version is not None:
+            before = read_optimizer_state(registry.files, posixpath.join(parent_version.folder, OPTIMIZER))
         optimizer = OptimizerState(before)
 
     def on_training_start(task: FitSpec) -> None:

@@ -183,11 +183,8 @@ class QuerySource:
                 df = self._read_table(manifest)
             else:
                 rows = {} if "{lake}" not in sql else {"lake": self._read_query_input_table(manifest)}
-                parameters = {
-                    name: expressions.to_partition_literal(v, lake.type)
-                    for name, v in bounds.items()
-                    if f":{name}" in sql
-                }
+                used = {name: v for name, v in bounds.items() if f":{name}" in sql}
+                parameters = {name: expressions.to_partition_literal(v, lake.type) for name, v in used.items()}
                 df = self._spark.sql(escape_sql_braces(self._spark, sql, bool(rows)), parameters or None, **rows)
         except PySparkException as e:
             raise convert_catalog_error("lake.sql", e) from None

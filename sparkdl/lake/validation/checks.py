@@ -156,12 +156,9 @@ def _check_holdout(
     # `min_rows` applies to the training rows. Only the model's columns are read, in which rows may well repeat.
     limits = replace(config, min_rows=0, duplicates=DataCheckThresholds())
     holdout = run_data_quality_checks(profile, partitions, label, limits, report.statistics)
-    return replace(
-        report,
-        ruined={**report.ruined, **holdout.ruined},
-        warnings=(*report.warnings, *(f"in the holdout, {text}" for text in holdout.warnings)),
-        stops=(*report.stops, *(f"in the holdout, {text}" for text in holdout.stops)),
-    )
+    warnings = (*report.warnings, *(f"in the holdout, {text}" for text in holdout.warnings))
+    stops = (*report.stops, *(f"in the holdout, {text}" for text in holdout.stops))
+    return replace(report, ruined={**report.ruined, **holdout.ruined}, warnings=warnings, stops=stops)
 
 
 def _measure_row_counts(
@@ -194,11 +191,8 @@ def _measure_column_quality(
     if reference is not None:
         previous_share = reference.missing / max(1.0, reference.total_row_count)
         share = current.missing / total
-        yield _DataQualityMeasurement(
-            share - previous_share,
-            config.nulls,
-            f"{name} is missing in {share:.1%} of the rows, up from {previous_share:.1%}.",
-        )
+        finding = f"{name} is missing in {share:.1%} of the rows, up from {previous_share:.1%}."
+        yield _DataQualityMeasurement(share - previous_share, config.nulls, finding)
     if isinstance(current, NumericHistogram) and current.low is not None:
         known = (reference.low, reference.high) if isinstance(reference, NumericHistogram) else (None, None)
         low, high = config.ranges.get(name, known)

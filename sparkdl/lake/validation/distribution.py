@@ -63,11 +63,9 @@ class NumericHistogram:
     def compare_with(self, later: NumericHistogram) -> HistogramComparison:
         """Compare this reference histogram with a later one that has the same bucket edges."""
         inner = [f"{format_number(a)} to {format_number(b)}" for a, b in pairwise(self.edges)]
-        names = (
-            [f"to {format_number(self.edges[0])}", *inner, f"above {format_number(self.edges[-1])}"]
-            if self.edges
-            else ["present"]
-        )
+        names = ["present"]
+        if self.edges:
+            names = [f"to {format_number(self.edges[0])}", *inner, f"above {format_number(self.edges[-1])}"]
         return _compare_bucket_counts([*names, "missing"], [*self.counts, self.missing], [*later.counts, later.missing])
 
 

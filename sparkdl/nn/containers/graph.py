@@ -192,11 +192,9 @@ class Graph(Container):
         names = self._list_input_names() + [node.name for node in self.nodes]
         duplicates = [name for name, n in Counter(names).items() if n > 1]
         if duplicates or not self.nodes or not self.outputs:
-            fault = (
-                f"the name {duplicates[0]!r} is used twice, but names must be unique"
-                if duplicates
-                else "needs nodes and outputs"
-            )
+            fault = "needs nodes and outputs"
+            if duplicates:
+                fault = f"the name {duplicates[0]!r} is used twice, but names must be unique"
             raise InvalidValueError(f"Graph: {fault}.")
         known, layers = dict.fromkeys(self._list_input_names()), dict[str, None]()  # sets that keep their order
         for node in self.nodes:

@@ -237,11 +237,8 @@ class OperatorGraph(Layer):
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         values = vars(self).get("_initial_values", {})
-        return {
-            v.name: ParamSpec(v.shape, partial(_initialize, v.name, values), v.role == "parameter")
-            for v in self.variables
-            if not v.data
-        }
+        stored = [v for v in self.variables if not v.data]
+        return {v.name: ParamSpec(v.shape, partial(_initialize, v.name, values), v.role == "parameter") for v in stored}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, TracedPass]:
         is_double = x.dtype.kind != "O" and np.result_type(x.dtype, np.float32) == np.float64

@@ -69,11 +69,8 @@ class Container(Layer):
         """
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = {
-            f"{name}/{key}": spec
-            for name, layer, shape in self.children(in_shape)
-            for key, spec in layer.declare_params(shape).items()
-        }
+        by_child = [(name, layer.declare_params(shape)) for name, layer, shape in self.children(in_shape)]
+        specs = {f"{name}/{key}": spec for name, own in by_child for key, spec in own.items()}
         return use_imported_values(self, specs)
 
     def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:

@@ -63,8 +63,7 @@ class MultiHeadAttention(Layer):
         if in_shape[1] % self.heads or in_shape[1] < 1:
             raise InvalidValueError(
                 f"MultiHeadAttention(heads={self.heads}): the feature size (last axis) must be a multiple of heads; "
-                "got input shape "
-                f"{tuple(in_shape)}."
+                f"got input shape {tuple(in_shape)}."
             )
         return in_shape
 

@@ -240,7 +240,6 @@ def _split_depth_and_plane_padding(layer: str, padding: Any) -> tuple[Padding, P
     if len(pairs) != 3:
         raise InvalidValueError(
             f'{layer}: padding must be "same", "valid", an integer, or three integers or (before, after) pairs for '
-            "depth, height and width; got "
-            f"{padding!r}."
+            f"depth, height and width; got {padding!r}."
         )
     return (pairs[0], (0, 0)), (pairs[1], pairs[2])

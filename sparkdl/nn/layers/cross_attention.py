@@ -66,8 +66,7 @@ class CrossAttention(Layer):
         if in_shape[0] <= self.queries:
             raise InvalidValueError(
                 f"CrossAttention(queries={self.queries}) needs an input with more time steps than queries, because the "
-                "context sequence "
-                f"follows the queries in the input; got input shape {tuple(in_shape)}."
+                f"context sequence follows the queries in the input; got input shape {tuple(in_shape)}."
             )
         if in_shape[1] % self.heads or in_shape[1] < 1:
             raise InvalidValueError(

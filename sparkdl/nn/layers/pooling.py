@@ -57,8 +57,7 @@ class MaxPool2D(Layer):
         if win.dilation != (1, 1) and not count_window_elements((in_shape[0], in_shape[1]), win).all():
             raise InvalidValueError(
                 f"MaxPool2D: with dilation {win.dilation} and padding {win.pads} some pooling windows cover only "
-                "padding for inputs of shape "
-                f"{tuple(in_shape)}. Reduce the dilation or the padding."
+                f"padding for inputs of shape {tuple(in_shape)}. Reduce the dilation or the padding."
             )
         return (*size, in_shape[2])
 
@@ -184,8 +183,7 @@ def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tupl
     if any(2 * max(pads) > k for pads, k in zip(win.pads, win.dilated_kernel_size, strict=True)):
         raise InvalidValueError(
             f"{name}: padding must be at most half the size of the pooling window, or a window could cover only "
-            "padding; "
-            f"got padding {win.pads} with size {win.dilated_kernel_size}."
+            f"padding; got padding {win.pads} with size {win.dilated_kernel_size}."
         )
     if not layer.ceil_mode:
         return win, win.pads

@@ -35,8 +35,7 @@ def validate_class_weights(loss_name: str, class_weights: Any) -> Any:
     if not weights or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in weights):
         raise InvalidValueError(
             f"{loss_name}(class_weights={class_weights!r}): must be finite and at least 0. "
-            "Pass a list in class order, a dict by label "
-            f'such as {{"spam": 5.0, "ham": 1.0}}, or "balanced".'
+            'Pass a list in class order, a dict by label such as {"spam": 5.0, "ham": 1.0}, or "balanced".'
         )
     return weights
 

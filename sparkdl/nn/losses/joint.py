@@ -57,8 +57,7 @@ class Reconstruction(Loss):
         if len(out_shape) != 1 or out_shape[0] % 2:
             raise InvalidValueError(
                 "Reconstruction needs outputs of shape (2 * input size,): the reconstruction and the input; "
-                "the net gives "
-                f"{tuple(out_shape)}. Make it a Graph with both as outputs."
+                f"the net gives {tuple(out_shape)}. Make it a Graph with both as outputs."
             )
         check_placeholder_target("Reconstruction", target_shape)
 

@@ -92,6 +92,5 @@ def check_same_shape(loss: str, out_shape: Shape, target_shape: Shape | None) ->
     if target_shape is not None and tuple(target_shape) != tuple(out_shape):
         raise InvalidValueError(
             f"{loss} needs outputs and targets of equal shapes; "
-            f"the net gives {tuple(out_shape)} per row, the target has "
-            f"{tuple(target_shape)}."
+            f"the net gives {tuple(out_shape)} per row, the target has {tuple(target_shape)}."
         )

@@ -64,11 +64,8 @@ def resolve_initializers(graph: Any, weights: Mapping[str, Array], producer: str
         if producer == "pytorch":
             resolver.separate_identities()
         resolver.resolve_unknown_exporter(guess_scalars=producer != "sparkdl")
-    learned = {
-        name
-        for name, a in resolver.weights.items()
-        if a.dtype.kind == "f" and (a.size > 1 or name in resolver.scalars) and np.isfinite(a).all()
-    }
+    floats = {name: a for name, a in resolver.weights.items() if a.dtype.kind == "f" and np.isfinite(a).all()}
+    learned = {name for name, a in floats.items() if a.size > 1 or name in resolver.scalars}
     return ResolvedGraph(resolver.nodes, resolver.weights, learned, resolver.folded_copies)
 
 
@@ -88,11 +85,8 @@ class _Resolver:
         readers = {name: str(node.name) for node in self.nodes for name in node.input}
         kept = []
         for node in self.nodes:
-            if (
-                node.op_type == "Identity"
-                and len(node.input) == len(node.output) == 1
-                and node.input[0] in self.tensors
-            ):
+            is_identity = node.op_type == "Identity" and len(node.input) == len(node.output) == 1
+            if is_identity and node.input[0] in self.tensors:
                 source = node.input[0]
                 name = node.output[0]
                 is_folded = str(name).startswith(FOLDED_PREFIX)

@@ -58,11 +58,8 @@ def _list_lost_keras_layers(source: LoadedGraph) -> list[str]:
     if names := dict.fromkeys(match[1] for match in scopes if match):
         lost.append(f"BatchNorm ({_join(names)}) has become a scale and a shift, without batch statistics")
     biased = {str(node.name).rpartition("/")[0] for node in nodes if node.op_type == "Add"}
-    linear = [
-        str(node.name).replace("/Tensordot", "")
-        for node in nodes
-        if node.op_type in ("MatMul", "Conv") and len(node.input) == 2
-    ]
+    products = [node for node in nodes if node.op_type in ("MatMul", "Conv") and len(node.input) == 2]
+    linear = [str(node.name).replace("/Tensordot", "") for node in products]
     scopes = (re.fullmatch(r"((?:.*/)?([^/]+))/(MatMul|convolution)", name) for name in linear)
     if names := dict.fromkeys(match[2] for match in scopes if match and match[1] not in biased):
         lost.append(

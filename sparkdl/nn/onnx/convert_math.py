@@ -128,11 +128,8 @@ def _align_inputs_for_old_opset_broadcast(op: OnnxNode, inputs: list[Operand]) -
 def _fold_add_into_bias(reader: GraphImportContext, op: OnnxNode) -> SymbolicTensor | None:
     """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
     for i in (0, 1):
-        if (
-            not reader.is_input_dynamic(op, i)
-            or reader.is_input_dynamic(op, 1 - i)
-            or not reader.is_sole_consumer(op, i)
-        ):
+        is_only_dynamic = reader.is_input_dynamic(op, i) and not reader.is_input_dynamic(op, 1 - i)
+        if not (is_only_dynamic and reader.is_sole_consumer(op, i)):
             continue
         x, b = reader.get_tensor_input(op, i), reader.get_constant_input(op, 1 - i)
         if b.ndim == 0 and op.inputs[1 - i] not in reader.learned:  # a literal, such as an epsilon
@@ -260,11 +257,10 @@ def _is_widening_cast(target_type: str, source_type: str) -> bool:
 
 def _convert_dropout(reader: GraphImportContext, op: OnnxNode) -> None:
     ratio = reader.get_float_option(op, "ratio", 0.5)
-    training = (
-        not op.get_attribute("is_test")
-        if "is_test" in op.defaults
-        else bool(reader.get_float_option(op, "training_mode", 0))
-    )
+    if "is_test" in op.defaults:
+        training = not op.get_attribute("is_test")
+    else:
+        training = bool(reader.get_float_option(op, "training_mode", 0))
     op.seen.add("seed")
     x = reader.get_tensor_input(op)
     reader.set_output(op, reader.tensors.apply_layer(Dropout(ratio), x) if training and ratio else x)

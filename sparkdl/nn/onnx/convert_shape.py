@@ -59,12 +59,10 @@ def _convert_concat(reader: GraphImportContext, op: OnnxNode) -> None:
         for i in range(len(op.inputs))
     ]
     axis = op.get_attribute("axis")
-    reader.set_output(
-        op,
-        reader.tensors.add_merge_node("concat", reader.tensors.broadcast(parts, excluded_axes=[axis]))
-        if len(parts) > 1
-        else parts[0],
-    )
+    joined = parts[0]
+    if len(parts) > 1:
+        joined = reader.tensors.add_merge_node("concat", reader.tensors.broadcast(parts, excluded_axes=[axis]))
+    reader.set_output(op, joined)
 
 
 def _convert_split(reader: GraphImportContext, op: OnnxNode) -> None:
@@ -74,13 +72,8 @@ def _convert_split(reader: GraphImportContext, op: OnnxNode) -> None:
         n = reader.tensors.get_shape(x)[axis]
         each = math.ceil(n / (op.get_attribute("num_outputs") or len(op.outputs)))
         widths = [min(each, n - i * each) for i in range(len(op.outputs))]
-    if (
-        x.name == DEFAULT_INPUT
-        and x.axes == ((0,), (1,))
-        and axis == 1
-        and reader.uses[op.inputs[0]] == 1
-        and not reader.inputs
-    ):
+    is_flat_input = x.name == DEFAULT_INPUT and x.axes == ((0,), (1,))
+    if is_flat_input and axis == 1 and reader.uses[op.inputs[0]] == 1 and not reader.inputs:
         for i, width in enumerate(widths):  # the pieces become the Graph's named inputs
             reader.inputs.append(Input(f"part_{i}", (width,)))
             reader.set_output(op, SymbolicTensor(f"part_{i}", (width,), x.axes), i)
@@ -117,11 +110,10 @@ def _convert_reshape(reader: GraphImportContext, op: OnnxNode) -> None:
 
 def _convert_squeeze(reader: GraphImportContext, op: OnnxNode) -> None:
     x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes")
-    squeezed = (
-        {i for i, n in enumerate(reader.tensors.get_shape(x)) if n == 1}
-        if not axes
-        else {a % len(x.axes) for a in axes}
-    )
+    if axes:
+        squeezed = {a % len(x.axes) for a in axes}
+    else:
+        squeezed = {i for i, n in enumerate(reader.tensors.get_shape(x)) if n == 1}
     reader.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
 
 

@@ -59,11 +59,9 @@ def _emit_parameter(writer: GraphWriter, layer: Parameter, p: Params, x: Exporte
     """Export a Parameter layer as an ONNX constant that is repeated for every sample in the batch x."""
     at = x.order.index(0)
     rows = writer.add_node("Shape", [x.name], (), start=at, end=at + 1)
-    sizes = (
-        writer.add_node("Concat", [rows.name, writer.add_int_constant(*layer.shape)], (), axis=0)
-        if layer.shape
-        else rows
-    )
+    sizes = rows
+    if layer.shape:
+        sizes = writer.add_node("Concat", [rows.name, writer.add_int_constant(*layer.shape)], (), axis=0)
     return writer.add_node("Expand", [writer.add_weight(f"{path}/value", p["value"]), sizes.name], tuple(layer.shape))
 
 

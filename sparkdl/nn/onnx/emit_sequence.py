@@ -165,12 +165,9 @@ def _emit_recurrent(
         x = writer.transpose(x, time_major_order(x.shape))
         direction_params = [p[name] for name in (f"l{i}", f"l{i}_reverse")[:directions]]
         inputs = [x.name]
-        inputs += [
-            writer.add_weight(
-                f"{path}/l{i}/{k}", np.stack([_reorder_rnn_gates(q[k], layout, h) for q in direction_params])
-            )
-            for k in ("W", "U")
-        ]
+        for k in ("W", "U"):
+            by_direction = [_reorder_rnn_gates(q[k], layout, h) for q in direction_params]
+            inputs.append(writer.add_weight(f"{path}/l{i}/{k}", np.stack(by_direction)))
         if layer.bias:
             biases = np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params])
             inputs.append(writer.add_weight(f"{path}/l{i}/b", biases))

@@ -79,11 +79,9 @@ def _emit_piecewise_embeddings(
     bin_starts = np.zeros((n_features, rows + 1, dim), steps.dtype)
     bin_starts[:, 0], bin_starts[:, 2:] = steps[:, -1], steps[:, :-1].cumsum(axis=1)
     slopes = np.concatenate([np.zeros_like(steps[:, :1]), steps], axis=1)
-    both = (
-        writer.concatenate([writer.reshape(features[name], (1, 2)) for name in feature_names])
-        if len(feature_names) > 1
-        else features[feature_names[0]]
-    )
+    both = features[feature_names[0]]
+    if len(feature_names) > 1:
+        both = writer.concatenate([writer.reshape(features[name], (1, 2)) for name in feature_names])
     both = writer.reshape(both, (n_features, 2))
     column = (n_features, 1), identity_axis_order((n_features, 1))
     position, z = writer.add_multi_output_node("Split", [both.name], [column, column], axis=2, num_outputs=2)
@@ -106,11 +104,9 @@ def _emit_piecewise_embeddings(
         waves = writer.add_node("Mul", [waves.name, writer.add_weight(f"{path}/a", p["a"])], shape)
         y = writer.add_node("Add", [y.name, waves.name], shape)
     layouts = [((1, dim), identity_axis_order((1, dim)))] * n_features
-    pieces = (
-        writer.add_multi_output_node("Split", [y.name], layouts, axis=1, num_outputs=n_features)
-        if n_features > 1
-        else [y]
-    )
+    pieces = [y]
+    if n_features > 1:
+        pieces = writer.add_multi_output_node("Split", [y.name], layouts, axis=1, num_outputs=n_features)
     return {name: writer.reshape(piece, (dim,)) for name, piece in zip(feature_names, pieces, strict=True)}
 
 

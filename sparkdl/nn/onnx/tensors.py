@@ -180,11 +180,8 @@ class SymbolicTensorOps:
         excluded_axes = [axis % rank for axis in excluded_axes]
         sizes = [self.get_shape(x) for x in xs]
         wide = [max(column) for column in zip(*sizes, strict=True)]
-        whole = [
-            x
-            for x, s in zip(xs, sizes, strict=True)
-            if all(i in excluded_axes or s[i] == n for i, n in enumerate(wide))
-        ]
+        checked = [i for i in range(len(wide)) if i not in excluded_axes]
+        whole = [x for x, s in zip(xs, sizes, strict=True) if all(s[i] == wide[i] for i in checked)]
         if whole:
             most = Counter(x.axes for x in whole).most_common(1)[0][0]
             reference = next(x for x in whole if x.axes == most)
@@ -256,11 +253,8 @@ class SymbolicTensorOps:
         if axis == 0 or (size % outer_length and (not following_axes or following_axes[0] == 0)):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this reshape moves values between samples.")
         if size % outer_length:
-            parts = [
-                (k,) if k != axis else (k, following_axes[0])
-                for k in range(1, len(x.shape) + 1)
-                if k != following_axes[0]
-            ]
+            remaining = [k for k in range(1, len(x.shape) + 1) if k != following_axes[0]]
+            parts = [(k,) if k != axis else (k, following_axes[0]) for k in remaining]
             return self.permute_and_merge_axes(x, parts)
         shape = (*x.shape[: axis - 1], outer_length, size // outer_length, *x.shape[axis:])
         groups = [[(k, k + 1) if k == axis else (k + (k > axis),) for k in group] for group in x.axes]
@@ -277,11 +271,10 @@ class SymbolicTensorOps:
         whole, sizes, targets = self.get_shape(x), list[int](), list[int]()
         for i, group in enumerate(reference.axes):
             targets += group
-            sizes += (
-                [whole[i]]
-                if i in excluded_axes
-                else [1 if whole[i] == 1 else self.get_axis_length(reference, axis) for axis in group]
-            )
+            if i in excluded_axes:
+                sizes.append(whole[i])
+            else:
+                sizes += [1 if whole[i] == 1 else self.get_axis_length(reference, axis) for axis in group]
         fine = self.reshape(x, sizes)
         parts = {target: group for target, group in zip(targets, fine.axes, strict=True) if group}
         if parts.pop(0, (0,)) != (0,) or any(0 in part for part in parts.values()):

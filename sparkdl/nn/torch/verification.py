@@ -248,7 +248,7 @@ class _Comparison:
         is_own = bool(self.imported.source.call.labels)
         if not is_own and self.function is None:
             return inputs, None
-        argument = self.imported.source.inputs[-1] if is_own else self._loss_graph.inputs[-1]
+        argument = self.imported.source.inputs[-1] if is_own else self._graph_loss._graph.inputs[-1]
         if argument.varying_axis is None:
             targets = self._to_tensor(argument, y.reshape(len(y), *argument.shape))
         else:
@@ -261,10 +261,6 @@ class _Comparison:
     def _graph_loss(self) -> GraphLoss:
         assert isinstance(self.loss, GraphLoss)
         return self.loss
-
-    @property
-    def _loss_graph(self) -> Any:
-        return self._graph_loss._graph
 
     def _compute_loss(self, z: Array, y: Array) -> tuple[float, float, Array]:
         try:

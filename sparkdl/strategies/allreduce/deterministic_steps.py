@@ -85,11 +85,8 @@ class VirtualWorkerTrainer(LockstepSteps):
         slices = [slice(*pair) for pair in pairwise(bounds)]
         others = [peer for peer in range(comm.size) if peer != comm.rank]
         receivers = [peer for peer in others if bounds[peer] < bounds[peer + 1]]
-        sends = [
-            comm.isend(peer, 0, local_sums[subtree][slices[peer]])
-            for peer in receivers
-            for subtree in sorted(local_sums)
-        ]
+        subtrees = sorted(local_sums)
+        sends = [comm.isend(peer, 0, local_sums[subtree][slices[peer]]) for peer in receivers for subtree in subtrees]
         mine, whole = slices[comm.rank], np.empty_like(like)
         if mine.start < mine.stop:
             total = TreeSum(self._count, {subtree: (a[mine],) for subtree, a in local_sums.items()})

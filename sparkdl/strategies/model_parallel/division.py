@@ -148,11 +148,8 @@ class Partitioning:
     def _supports_sharded_logits(self) -> bool:
         """Whether the loss and the metrics can be computed from logits that are sharded by class."""
         task = self.task
-        return (
-            type(task.model.loss) is SoftmaxCrossEntropy
-            and task.metrics.needs_only_label_ranks
-            and task.training.mixup is None
-        )
+        is_cross_entropy = type(task.model.loss) is SoftmaxCrossEntropy
+        return is_cross_entropy and task.metrics.needs_only_label_ranks and task.training.mixup is None
 
     @cached_property
     def _sharded_layer_names(self) -> frozenset[str]:

@@ -62,11 +62,9 @@ class PipelineStageRunner:
         self.stage, self._ready = stage, ready
         self.microbatches = MicrobatchSplitter(context.task, grid, rank, division.choose_microbatch_count)
         self.waited_s = self.data_s = 0.0
-        self.sharing = (
-            TensorParallelExchange(Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank)))
-            if grid.tensor > 1
-            else None
-        )
+        self.sharing: TensorParallelExchange | None = None
+        if grid.tensor > 1:
+            self.sharing = TensorParallelExchange(Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank)))
         self.classes: VocabParallelCrossEntropy | None = None
         if stage.sliced:
             loss, (classes,) = context.task.model.loss, context.task.model.out_shape
@@ -167,11 +165,8 @@ class PipelineStageRunner:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
         counts = [self.microbatches.get_local_sample_count(piece) for piece in batch_sizes]
         read = worker.iter_evaluated_batches(max_rows)
-        rest = (
-            self.post_activation_receive(work, counts[work.microbatch])
-            for work in passes
-            if not self.includes_first_layer(work)
-        )
+        received = [work for work in passes if not self.includes_first_layer(work)]
+        rest = (self.post_activation_receive(work, counts[work.microbatch]) for work in received)
         coming = deque(islice(rest, AHEAD))
         for work in passes:
             if self.includes_first_layer(work):

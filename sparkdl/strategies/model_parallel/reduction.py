@@ -128,11 +128,9 @@ def _create_gradient_process_groups(
     With `separate_connections`, each group opens new connections instead of sharing those of `context.comm`.
     """
     rank, size = context.comm.rank, grid.size
-    groups = (
-        [grid.get_stage_ranks(rank), grid.get_data_parallel_ranks(rank)]
-        if grid.tensor > 1
-        else [grid.get_stage_ranks(rank)]
-    )
+    groups = [grid.get_stage_ranks(rank)]
+    if grid.tensor > 1:
+        groups.append(grid.get_data_parallel_ranks(rank))
     groups = [ranks for ranks in groups if len(ranks) > 1]
     if not separate_connections:
         return [(ranks, Subgroup(context.comm, ranks)) for ranks in groups]

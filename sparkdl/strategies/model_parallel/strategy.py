@@ -95,12 +95,8 @@ class ModelParallel(PeerStrategy):
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         # If the cluster size is unknown, the default is enough for one model replica.
         replica = self.num_stages * self.tensor
-        if (
-            slots.tasks is not None
-            and slots.tasks < replica
-            and not slots.dynamic
-            and self.on_insufficient_slots == "run"
-        ):
+        lacks_slots = slots.tasks is not None and slots.tasks < replica and not slots.dynamic
+        if lacks_slots and self.on_insufficient_slots == "run":
             raise ConfigError(
                 f"strategy.pipeline = {self.pipeline} and strategy.tensor = {self.tensor} place each model replica on "
                 f"{replica} workers, but this cluster has {slots.tasks} task slots. Lower them, or add "

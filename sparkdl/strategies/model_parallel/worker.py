@@ -56,11 +56,9 @@ class ModelParallelTrainer(WorkerSteps):
         )
         links = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
         self._passes = PipelineStageRunner(division, stage, context, links, self._reduction.mark_gradients_ready)
-        self._async_passes = (
-            AsyncPipelineRunner(self._passes, self._sums.gradient_and_buffer_sums, recompute)
-            if division.asynchronous
-            else None
-        )
+        self._async_passes: AsyncPipelineRunner | None = None
+        if division.asynchronous:
+            self._async_passes = AsyncPipelineRunner(self._passes, self._sums.gradient_and_buffer_sums, recompute)
 
     def step(self, epoch: int, index: int) -> StepResult:
         context, passes, sums, reduction = self.context, self._passes, self._sums, self._reduction

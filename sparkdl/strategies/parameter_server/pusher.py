@@ -142,11 +142,10 @@ class GradientPusher(EmbeddingExchange):
         grad_norm = 0.0
         loss, weight, rows = sums.loss, sums.sample_weight_sum, sums.num_rows
         if weight > 0 and self.group.leads:
-            grad_norm = (
-                self._compute_gradient_norm(sums.gradient) / task.divisor(weight, rows)
-                if self.settings.quorum
-                else self._normalize_and_clip(sums)
-            )
+            if self.settings.quorum:
+                grad_norm = self._compute_gradient_norm(sums.gradient) / task.divisor(weight, rows)
+            else:
+                grad_norm = self._normalize_and_clip(sums)
             if not check_finite_or_record_skip(task, run, loss, grad_norm):
                 sums.gradient_and_buffer_sums.fill(0)
                 weight, rows = 0.0, 0

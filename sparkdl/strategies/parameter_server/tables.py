@@ -99,12 +99,9 @@ class RowWiseSharding(ContiguousSharding):
         part = self._shards.build_state_partitioning().parts[k]
         held = {} if self._settings.local else run.opt_state
         slots = {name: a.copy() if name in WHOLE else part.extract_from_full_vector(a) for name, a in held.items()}
-        return EmbeddingServerShard(
-            self._shards.create_empty_row_selection(k),
-            part.extract_from_full_vector(run.params),
-            slots,
-            self._build_update_function,
-        )
+        own_rows = self._shards.create_empty_row_selection(k)
+        params = part.extract_from_full_vector(run.params)
+        return EmbeddingServerShard(own_rows, params, slots, self._build_update_function)
 
 
 class EmbeddingClient(ServerClient):

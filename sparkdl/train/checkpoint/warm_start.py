@@ -181,11 +181,8 @@ def copy_tensors_into(
     """
     shapes = {name: t.shape for name, t in tensors.items()}
     expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
-    grown_shapes = shapes | {
-        name: shape
-        for name, shape in expected.items()
-        if vocabulary_growth.explains_shape_change(name, shapes[name], shape)
-    }
+    grown = [name for name in expected if vocabulary_growth.explains_shape_change(name, shapes[name], expected[name])]
+    grown_shapes = shapes | {name: expected[name] for name in grown}
     names = [*layout.shapes(), *sorted(tensors)]
     check_parameter_shapes(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)
     _check_float_dtypes(path, tensors)

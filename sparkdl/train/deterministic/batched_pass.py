@@ -252,11 +252,9 @@ class _ForwardBackwardPass:
             block = slice(at, at + BLOCK)
 
             def write_weight_gradient(slice_index: int, g: Any, block: slice = block) -> None:
-                add_product_to_gradient(
-                    LazilyZeroedGradient(g["W"]),
-                    flatten_leading_axes(inputs[slice_index])[:, block].T,
-                    flatten_leading_axes(dy[self.rows[slice_index]]),
-                )
+                x_block = flatten_leading_axes(inputs[slice_index])[:, block]
+                dy_rows = flatten_leading_axes(dy[self.rows[slice_index]])
+                add_product_to_gradient(LazilyZeroedGradient(g["W"]), x_block.T, dy_rows)
 
             weight_sums = {first: {"W": each["W"][block]} for first, each in own.items()}
             self._sum_gradients_in_tree_order(weight_sums, write_weight_gradient)

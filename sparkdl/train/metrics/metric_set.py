@@ -238,11 +238,8 @@ class MetricSet:
         is_tagged = self.loss.target == "values" and self.loss.from_logits
         options: dict[str, Any] = {"kind": "tags" if is_tagged else self.loss.target}
         options |= {"quantiles": len(self._quantile_levels), "rows": self.rows * self._positions_per_row}
-        return [
-            replace(metric, shape=self._get_prediction_shape(metric), **options)
-            for metric in self.metrics
-            if isinstance(metric, FunctionMetric)
-        ]
+        functions = [metric for metric in self.metrics if isinstance(metric, FunctionMetric)]
+        return [replace(metric, shape=self._get_prediction_shape(metric), **options) for metric in functions]
 
     @property
     def _positions_per_row(self) -> int:

@@ -18,11 +18,8 @@ def find_used_embedding_rows(tables: SparseEmbeddings, samples: Iterable[Array])
 
     Indices run across all embedding tables, as if the tables were concatenated.
     """
-    lookups = (
-        bags.indices + tables.table_row_boundaries[number]
-        for x in samples
-        for number, bags in _iter_lookup_indices(tables, x)
-    )
+    found = (each for x in samples for each in _iter_lookup_indices(tables, x))
+    lookups = (bags.indices + tables.table_row_boundaries[number] for number, bags in found)
     indices = np.concatenate([tables.table_row_boundaries[:-1], *lookups])
     if tables.table_row_boundaries[-1] > MAX_SCAN_RATIO * len(indices):
         return np.unique(indices)

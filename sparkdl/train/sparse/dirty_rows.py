@@ -72,8 +72,7 @@ class EmbeddingRowSelection:
                 if (a.dtype, a.shape[:-1]) != (full.dtype, full.shape[:-1]):
                     raise InvalidValueError(
                         f"Array {name} of an incremental checkpoint or state transfer must match the full state "
-                        f"that it updates ({full.dtype} {full.shape}); "
-                        f"got {a.dtype} {a.shape}."
+                        f"that it updates ({full.dtype} {full.shape}); got {a.dtype} {a.shape}."
                     )
                 for at in np.ndindex(a.shape[:-1]):
                     self._scatter_rows(a[at], full[at])
@@ -122,11 +121,8 @@ class DirtyRowTracker:
     """
 
     def __init__(self, layout: Layout, tables: SparseEmbeddings) -> None:
-        firsts = {
-            name: int(n)
-            for table, n in zip(tables.tables, tables.table_row_boundaries, strict=False)
-            for name in table.names
-        }
+        starts = zip(tables.tables, tables.table_row_boundaries, strict=False)
+        firsts = {name: int(n) for table, n in starts for name in table.names}
         lengths = layout.size, layout.num_trainable
         self._empty = EmbeddingRowSelection(layout.shapes(), firsts, np.empty(0, np.int64), lengths)
         self._marks = np.zeros(tables.table_row_boundaries[-1], np.bool_)
