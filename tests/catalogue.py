@@ -700,6 +700,10 @@ LAYERS = [
     LayerCase("dropout-none", nn.Dropout(0), (7,)),
     LayerCase("dropout-all", nn.Dropout(1), (7,)),
     LayerCase("sequential", nn.Sequential([nn.Dense(4), nn.Tanh(), nn.Dense(2)]), (3,)),
+    *(
+        LayerCase(f"sequential-norm-{name}", nn.Sequential([nn.BatchNorm(init=nn.Constant(4.0)), layer]), (3, 19))
+        for name, layer in (("silu", nn.SiLU()), ("hard_swish", nn.HardSwish()), ("relu6", nn.Clip(0, 6)))
+    ),
     LayerCase("sequential-norm-relu", nn.Sequential([nn.Conv2D(4, 3), nn.BatchNorm(), nn.ReLU()]), _IMAGE),
     LayerCase("sequential-relu-in-place", nn.Sequential([nn.Dense(6), nn.ReLU(), nn.Dense(5), nn.ReLU()]), (3,)),
     LayerCase("sequential-empty", nn.Sequential([]), (3,)),

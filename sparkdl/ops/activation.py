@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
-from sparkdl.ops.elementwise import hard_swish
+from sparkdl.ops.elementwise import hard_swish, hard_swish_grad
 
 # The activations that kernels can apply to their results. A kernel receives the position in this tuple.
 FUSED_ACTIVATIONS = (None, "relu", "relu6", "hard_swish", "silu", "sigmoid")
@@ -25,6 +25,15 @@ def activate_in_place(x: Array, activation: str | None) -> Array:
     elif activation is not None:
         x[...] = {"hard_swish": hard_swish, "sigmoid": sigmoid}[activation](x)
     return x
+
+
+def backpropagate_activation(x: Array, dy: Array, activation: str) -> Array:
+    """Compute the input gradient of one of the `FUSED_ACTIVATIONS` from its input x."""
+    if activation in ("relu", "relu6"):
+        return dy * ((x > 0) & (x < 6) if activation == "relu6" else x > 0)
+    if activation == "hard_swish":
+        return hard_swish_grad(x, dy)
+    return silu_grad(x, sigmoid(x), dy) if activation == "silu" else sigmoid_grad(sigmoid(x), dy)
 
 
 @dispatch_to("sparkdl.ops.fast.activation")

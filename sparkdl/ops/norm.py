@@ -11,8 +11,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
+from sparkdl.ops.activation import activate_in_place, backpropagate_activation
 
 Gate = tuple[Array, Array]
 
@@ -24,6 +25,13 @@ BLOCK_ELEMENTS = 1 << 17  # a block and its temporaries stay in the cache
 def channel_sum(x: Array) -> Array:
     """Sum x (N, ..., C) over all but the channel axis, in the dtype of x."""
     return sum_merged_pixels(merge_pixels_into_rows(x).sum(axis=0), x.shape[-1])
+
+
+@dispatch_to("sparkdl.ops.fast.norm")
+def sum_axes(x: Array, axes: Shape, factors: Array | None = None) -> Array:
+    """Sum x, or its product with `factors`, over some non-negative axes. The result keeps them, with the length 1."""
+    total: Array = (x if factors is None else x * factors).sum(axes, keepdims=True)
+    return total
 
 
 @dispatch_to("sparkdl.ops.fast.norm")
@@ -52,8 +60,10 @@ def compute_mean_var(sums: Array, n: int) -> tuple[Array, Array]:
 
 
 @dispatch_to("sparkdl.ops.fast.norm")
-def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False) -> Array:
-    """Compute y = (x - mean) scale + shift with per-channel vectors (C,), optionally followed by ReLU."""
+def batch_norm(
+    x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False, *, activation: str | None = None
+) -> Array:
+    """Compute y = (x - mean) scale + shift with per-channel vectors (C,), followed by ReLU or another activation."""
     wide = merge_pixels_into_rows(x)
     y = np.empty_like(wide)
     m, a, b = (tile_channels(v, wide) for v in (mean, scale, shift))
@@ -61,9 +71,20 @@ def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = F
         np.subtract(block, m, out=out)
         out *= a
         out += b
-        if relu:
-            np.maximum(out, 0, out=out)
+        activate_in_place(out, "relu" if relu else activation)
     return y.reshape(x.shape)
+
+
+@dispatch_to("sparkdl.ops.fast.norm")
+def activation_grad_and_sums(
+    x: Array, dy: Array, mean: Array, gate: Gate, activation: str, overwrite: bool
+) -> tuple[Array, Array]:
+    """Backpropagate through the activation of `batch_norm`. Return that gradient and its `batch_norm_grad_sums`.
+
+    `gate` holds the scale and the shift. With `overwrite`, the gradient may reuse the memory of dy.
+    """
+    dz = backpropagate_activation(batch_norm(x, mean, *gate), dy, activation)
+    return dz, batch_norm_grad_sums(x, dz, mean)
 
 
 @dispatch_to("sparkdl.ops.fast.norm")

@@ -9,6 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Shape
+from sparkdl.nn._autodiff.tape import sum_to_shape
 from sparkdl.nn._autodiff.traced import RULES, pass_through, record, stop_gradient
 
 Slope = Callable[..., Any]
@@ -104,7 +106,14 @@ def _subtract(a: Any, b: Any) -> Any:
 def _multiply(a: Any, b: Any) -> Any:
     u = _to_operand(a)
     v = _to_operand(b)
-    return record(u * v, (a, lambda dy: dy * v), (b, lambda dy: dy * u))
+    return record(
+        u * v, (a, partial(_differentiate_factor, np.shape(u), v)), (b, partial(_differentiate_factor, np.shape(v), u))
+    )
+
+
+def _differentiate_factor(shape: Shape, other: Any, dy: Any) -> Any:
+    is_broadcast = shape != dy.shape and isinstance(other, np.ndarray)
+    return sum_to_shape(dy, shape, other) if is_broadcast else dy * other
 
 
 def _select(condition: Any, a: Any, b: Any) -> Any:

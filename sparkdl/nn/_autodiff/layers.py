@@ -10,6 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn._autodiff.passes import is_buffer, iter_parameters, map_parameters
+from sparkdl.nn._autodiff.tape import make_read_only
 from sparkdl.nn._autodiff.traced import Traced, invert_permutation, record_jointly, stop_gradient
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer, Params
@@ -31,11 +32,14 @@ def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
     Returns:
         The output of the layer.
     """
-    return apply_transposed(layer, p, x, ctx, None)
+    return apply_transposed(layer, p, x, ctx, None, may_keep_dx=True)
 
 
-def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order) -> Any:
-    """Apply a layer to `x.transpose(order(x.ndim))`, and undo that transpose on the result, as one traced operation."""
+def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order, *, may_keep_dx: bool = False) -> Any:
+    """Apply a layer to `x.transpose(order(x.ndim))`, and undo that transpose on the result, as one traced operation.
+
+    The input gradient may be overwritten, unless `may_keep_dx` says that the layer might keep a reference to it.
+    """
     entries = list(iter_parameters(p))
     inputs = [x, *(value for _, value, _ in entries)]
     values = [stop_gradient(value) for value in inputs[1:]]
@@ -59,6 +63,8 @@ def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order) ->
         g = Gradients(map_parameters(plain, iter(grads)))
         dy = np.ascontiguousarray(reorder_axes(dys[0], order))
         dx = layer.backward(plain, cache, dy, g, ctx.for_sublayer("", needs[0]))
+        if may_keep_dx and needs[0]:
+            dx = make_read_only(dx)
         zero_untouched_gradients(g)
         for value, grad, has_update in zip(values, grads, buffers, strict=True):
             if has_update and rows:

@@ -5,14 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn._autodiff.traced import REMEDY, RULES, assign, pass_through, record, record_jointly, stop_gradient
+from sparkdl.nn._autodiff.traced import (
+    REMEDY,
+    RULES,
+    assign,
+    invert_permutation,
+    pass_through,
+    record,
+    record_jointly,
+    stop_gradient,
+)
 
 RESHAPES = (np.reshape, np.ravel, np.expand_dims, np.squeeze, np.atleast_1d, np.atleast_2d)
 GATHERS = (
@@ -81,9 +90,21 @@ def _stack(arrays: Sequence[Any], axis: int = 0) -> Any:
 
 
 def _split(function: Any, x: Any, indices_or_sections: Any, axis: int = 0) -> list[Any]:
-    lengths = [part.shape[axis] for part in function(x.value, indices_or_sections, axis)]
-    before = (slice(None),) * (axis % x.ndim)
-    return [x[(*before, slice(*ends))] for ends in pairwise([0, *accumulate(lengths)])]
+    parts = function(x.value, indices_or_sections, axis)
+    if sum(part.size for part in parts) > x.size:  # decreasing indices give parts that overlap
+        return [np.take(x, at, axis) for at in function(np.arange(x.shape[axis]), indices_or_sections)]
+    # The gradient gets the memory order of x, so that undoing an earlier transpose and reshape copies nothing.
+    order = tuple(sorted(range(x.ndim), key=lambda i: -abs(x.value.strides[i])))
+    shape = [x.shape[i] for i in order]
+    dtype = x.dtype
+
+    def join(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
+        dx = np.empty(shape, dtype).transpose(invert_permutation(order))
+        for part, dy in zip(function(dx, indices_or_sections, axis), dys, strict=True):
+            part[...] = 0 if dy is None else dy
+        return [dx]
+
+    return list(record_jointly(parts, [x], join))
 
 
 def _subtract_neighbors(x: Any, n: int = 1, axis: int = -1) -> Any:

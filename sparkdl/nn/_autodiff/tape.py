@@ -2,6 +2,9 @@
 
 A backward function returns one gradient per input: an array, None, or a function that adds the gradient to an
 accumulator. The last form lets slices, embeddings and matrix products write a gradient without a temporary array.
+
+A writable gradient array has no other reader, so the tape and the backward function that receives it may overwrite it.
+The tape makes shared gradients read-only. A backward function must do so for an array that it keeps or returns twice.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.gradients import LazilyZeroedGradient, add_gradient
+from sparkdl.ops.norm import sum_axes
 
 CONSTANT = -1  # the node index of an input that is not traced
 
@@ -58,7 +62,7 @@ class Tape:
         self.buffer_updates.clear()
         for index, dy in seeds:
             if needed[index]:
-                grads[index] = _add(grads[index], dy, nodes[index])
+                grads[index] = _add(grads[index], make_read_only(dy), nodes[index])
         for index in range(len(nodes) - 1, -1, -1):
             _, _, parents, backward, outputs = nodes[index]
             if backward is None:
@@ -73,8 +77,11 @@ class Tape:
                     continue
             grads[index : index + outputs] = [None] * outputs
             needs = [needed[parent] for parent in parents]
+            has_siblings = sum(needs) > 1
             for parent, is_needed, dx in zip(parents, needs, backward(dys, needs), strict=True):
                 if is_needed and dx is not None:
+                    if has_siblings and not callable(dx) and np.may_share_memory(dx, dys[0]):
+                        dx = make_read_only(dx)
                     grads[parent] = _add(grads[parent], dx, nodes[parent])
         return grads
 
@@ -91,8 +98,15 @@ class Tape:
         return needed
 
 
+def make_read_only(gradient: Array) -> Array:
+    """Return a read-only view of a gradient, which nothing will overwrite."""
+    view = np.asarray(gradient).view()
+    view.flags.writeable = False
+    return view
+
+
 def _add(total: Any, dx: Any, node: Node) -> Any:
-    """Add dx to a node's gradient. Only an accumulator is updated in place, because an array may be shared."""
+    """Add dx to a node's gradient, in place if either is writable."""
     if callable(dx):
         if total is None:
             total = LazilyZeroedGradient(np.empty(node.shape, node.dtype))
@@ -101,14 +115,15 @@ def _add(total: Any, dx: Any, node: Node) -> Any:
         dx(total)
         return total
     if dx.shape != node.shape:
-        dx = _sum_to_shape(dx, node.shape)
+        dx = sum_to_shape(dx, node.shape)
     dx = np.asarray(dx, node.dtype)
     if total is None:
         return dx
     if isinstance(total, LazilyZeroedGradient):
         add_gradient(total, dx)
         return total
-    return np.asarray(total + dx)
+    out = total if total.flags.writeable else dx if dx.flags.writeable else None
+    return np.asarray(np.add(total, dx, out=out))
 
 
 def _wrap_initialized(array: Array) -> LazilyZeroedGradient:
@@ -117,9 +132,8 @@ def _wrap_initialized(array: Array) -> LazilyZeroedGradient:
     return accumulator
 
 
-def _sum_to_shape(dx: Array, shape: Shape) -> Array:
-    """Sum a gradient over the axes along which an array of `shape` was broadcast."""
+def sum_to_shape(dx: Array, shape: Shape, factors: Array | None = None) -> Array:
+    """Sum a gradient, or its product with `factors`, over the axes along which `shape` was broadcast."""
     extra = dx.ndim - len(shape)
     axes = (*range(extra), *(extra + i for i, n in enumerate(shape) if n == 1))
-    total: Array = dx.sum(axis=axes).reshape(shape)
-    return total
+    return sum_axes(dx, axes, factors).reshape(shape)

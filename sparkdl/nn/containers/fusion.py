@@ -11,13 +11,14 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params
-from sparkdl.nn.layers.activation import GELU, ReLU
+from sparkdl.nn.layers.activation import GELU, ReLU, SiLU
 from sparkdl.nn.layers.base import SameShapeLayer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.conv3d import Conv3D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
+from sparkdl.nn.layers.elementwise import Clip, HardSwish
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.pooling import MaxPool2D
 from sparkdl.nn.layers.shape import Flatten, Reshape
@@ -30,23 +31,29 @@ from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 NEW_OUTPUT_LAYERS = (Conv2D, Conv3D, Dense, MaxPool2D, MemberDense)
 VIEWS = (Flatten, Reshape)  # y is x in another shape
 MAX_POOL_2X2 = MaxPool2D()
+NORM_ACTIVATIONS = {
+    "hard_swish": HardSwish(),
+    "relu6": Clip(0, 6),
+    "silu": SiLU(),
+}  # fused with a BatchNorm before them
 
 
 @dataclass(frozen=True)
-class _BatchNormReLU(Layer):
-    """Fused BatchNorm and ReLU."""
+class _ActivatedBatchNorm(Layer):
+    """BatchNorm fused with ReLU, or with another activation if one is named."""
 
     norm: BatchNorm
+    activation: str | None
     overwrite_grad: bool = False
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.norm.out_shape(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        return self.norm.fused_forward(p, x, ctx, relu=True)
+        return self.norm.fused_forward(p, x, ctx, self.activation is None, activation=self.activation)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.norm.fused_backward(p, cache, dy, g, ctx, relu=True, overwrite=self.overwrite_grad)
+        return self.norm.fused_backward(p, cache, dy, g, ctx, self.activation is None, overwrite=self.overwrite_grad)
 
 
 @dataclass(frozen=True)
@@ -136,8 +143,9 @@ def fuse_layers(
     named_layers = _move_relu_after_pooling(list(named_layers))
     for i, (name, layer) in enumerate(named_layers):
         overwrite_grad = i + 1 < len(named_layers) and type(named_layers[i + 1][1]) in owners
-        if isinstance(layer, ReLU) and isinstance(before, BatchNorm) and fused[-1][1] is before:
-            fused[-1] = fused[-1][0], _BatchNormReLU(before, overwrite_grad)
+        activation = next((key for key, known in NORM_ACTIVATIONS.items() if layer == known), None)
+        if (isinstance(layer, ReLU) or activation) and isinstance(before, BatchNorm) and fused[-1][1] is before:
+            fused[-1] = fused[-1][0], _ActivatedBatchNorm(before, activation, overwrite_grad)
         elif isinstance(layer, ReLU) and type(before) in owners:
             fused.append((name, _ReLUInPlace(overwrite_grad)))
         elif type(layer) is GELU and not layer.tanh and type(before) in owners:

@@ -19,7 +19,6 @@ from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec, add_mem
 from sparkdl.nn.layers.base import require_channel_axis
 from sparkdl.nn.layout import has_frozen_parameter
 from sparkdl.ops import norm
-from sparkdl.ops.activation import relu_grad
 
 
 class _BatchNormCache(NamedTuple):
@@ -28,6 +27,7 @@ class _BatchNormCache(NamedTuple):
     inv: Array  # 1 / sqrt(var + eps)
     running: tuple[Array, Array]  # the next mean and var
     n: int  # values of a channel in the whole minibatch
+    activation: str | None = None
 
 
 @dataclass(frozen=True)
@@ -70,14 +70,18 @@ class BatchNorm(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _BatchNormCache]:
         return self.fused_forward(p, x, ctx)
 
-    def fused_forward(self, p: Params, x: Array, ctx: Ctx, relu: bool = False) -> tuple[Array, _BatchNormCache]:
-        """Run the forward pass, fused with a following ReLU if `relu` is set.
+    def fused_forward(
+        self, p: Params, x: Array, ctx: Ctx, relu: bool = False, *, activation: str | None = None
+    ) -> tuple[Array, _BatchNormCache]:
+        """Run the forward pass, fused with a following activation function.
 
         Args:
             p: The layer's parameter arrays, by name.
             x: Input batch (N, ..., C).
             ctx: Options of this pass, such as training mode and the random generator.
             relu: Whether to apply ReLU to the normalized values.
+            activation: Another function to apply instead: "relu6", "hard_swish", "silu" or "sigmoid". The cache
+                records it for the backward pass.
 
         Returns:
             The output, with the shape of x, and a cache of the values that the backward pass needs.
@@ -96,7 +100,8 @@ class BatchNorm(Layer):
             running = self._update_running_stats(running, mean, var, n)
         inv = 1 / np.sqrt(var + self.eps)
         gamma, beta = (p["gamma"], p["beta"]) if self.affine else (1, np.zeros_like(mean))
-        return norm.batch_norm(x, mean, gamma * inv, beta, relu), _BatchNormCache(x, mean, inv, running, n)
+        y = norm.batch_norm(x, mean, gamma * inv, beta, relu, activation=activation)
+        return y, _BatchNormCache(x, mean, inv, running, n, activation)
 
     def backward(self, p: Params, cache: _BatchNormCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self.fused_backward(p, cache, dy, g, ctx)
@@ -138,17 +143,23 @@ class BatchNorm(Layer):
         self, p: Params, cache: _BatchNormCache, dy: Array, ctx: Ctx, relu: bool, overwrite: bool = False
     ) -> tuple[Array, Array, Array]:
         """Return the gradients of the input, gamma and beta."""
-        x, mean, inv, _, n = cache
+        x, mean, inv, _, n, activation = cache
         dy = np.ascontiguousarray(dy)
         scale, shift = (p["gamma"] * inv, p["beta"]) if self.affine else (inv, np.zeros_like(inv))
-        gate = (scale, shift) if relu else None
-        sums = norm.batch_norm_grad_sums(x, dy, mean, gate)
+        uses_batch_stats = self._uses_batch_stats(p, ctx)
+        # The mask of a ReLU is cheaper to compute twice than to store.
+        gate = (scale, shift) if relu and uses_batch_stats else None
+        activation = "relu" if relu else activation
+        if activation is None or gate is not None:
+            sums = norm.batch_norm_grad_sums(x, dy, mean, gate)
+        else:
+            dy, sums = norm.activation_grad_and_sums(x, dy, mean, (scale, shift), activation, overwrite)
+            overwrite = True
         dgamma = sums[1] * inv
         dbeta = sums[0].copy()  # the allreduce overwrites the sums
         if not ctx.dx:
             return dy, dgamma, dbeta
-        if not self._uses_batch_stats(p, ctx):
-            dy = relu_grad(norm.batch_norm(x, mean, scale, shift), dy) if relu else dy
+        if not uses_batch_stats:
             return norm.batch_norm(dy, np.zeros_like(mean), scale, np.zeros_like(mean)), dgamma, dbeta
         if ctx.exchange.allreduce is not None:
             ctx.exchange.allreduce(sums.reshape(-1))  # a view: messages have one axis

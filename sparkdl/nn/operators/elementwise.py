@@ -69,7 +69,7 @@ def _activate(layer: Layer, x: Any, run: Run) -> Any:
     if x.ndim == 0:
         return apply_layer(layer, {}, x.reshape(1), run.ctx).reshape(())
     if stop_gradient(x).flags.c_contiguous:
-        return apply_layer(layer, {}, x, run.ctx)
+        return apply_transposed(layer, {}, x, run.ctx, None)
     order = find_memory_order(x)
     return apply_transposed(layer, {}, x, run.ctx, lambda _: order)
 
@@ -119,7 +119,7 @@ def _add_into(x: Any, other: Any) -> Any:
 @register()
 def _relu_into(x: Any, *, run: Run) -> Any:
     """Apply ReLU, reusing the memory of x, which has no other reader."""
-    return _activate(_ReLUInPlace(), x, run)
+    return _activate(_ReLUInPlace(overwrite_grad=True), x, run)
 
 
 @register()

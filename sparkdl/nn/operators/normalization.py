@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.layers import apply_layer, reorder_axes, restore_axes
+from sparkdl.nn._autodiff.layers import apply_layer, apply_transposed, reorder_axes, restore_axes
 from sparkdl.nn._autodiff.traced import record_jointly, stop_gradient
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
@@ -43,8 +43,9 @@ def _batch_norm(
     relu: bool | None,
     *,
     run: Run,
+    activation: str | None = None,
 ) -> Any:
-    """Return the output, after a fused ReLU if `relu` is set, and the new running mean and variance."""
+    """Return the output, after a fused ReLU or another activation, and the new running mean and variance."""
     channels = x.shape[1]
     affine = _fill_affine(weight, bias, channels, run)
     p = {name: stop_gradient(value) for name, value in affine.items()}
@@ -52,15 +53,22 @@ def _batch_norm(
     p["var"] = np.ones(channels, run.dtype) if running_var is None else stop_gradient(running_var)
     layer = _build_layer(BatchNorm, 1 - momentum, eps)
     ctx = run.ctx if run.ctx.train == training else replace(run.ctx, train=training)
-    y, cache = layer.fused_forward(p, reorder_axes(stop_gradient(x), move_channels_last), ctx, bool(relu))
+    values = reorder_axes(stop_gradient(x), move_channels_last)
+    y, cache = layer.fused_forward(p, values, ctx, bool(relu), activation=activation)
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
         dy = reorder_axes(dys[0], move_channels_last)
-        dx, dgamma, dbeta = layer._compute_gradients(p, cache, dy, ctx.for_sublayer("", needs[0]), bool(relu))
+        dx, dgamma, dbeta = layer._compute_gradients(p, cache, dy, ctx.for_sublayer("", needs[0]), bool(relu), True)
         return [restore_axes(dx, move_channels_last), dgamma, dbeta]
 
     (y,) = record_jointly([restore_axes(y, move_channels_last)], [x, *affine.values()], backward)
     return [y, *cache.running]
+
+
+@register()
+def _activated_batch_norm(args: Sequence[Any], activation: str, *, run: Run) -> Any:
+    """Compute `batch_norm(*args)`, and apply one of the `FUSED_ACTIVATIONS` to its output."""
+    return _batch_norm(*args, run=run, activation=activation)
 
 
 @register()
@@ -94,7 +102,7 @@ def _instance_norm(
 
 def _normalize_last_axes(layer: Layer, p: dict[str, Any], x: Any, run: Run) -> Any:
     if p["gamma"].shape == x.shape[-1:] and x.ndim > 1:
-        return apply_layer(layer, p, x, run.ctx)
+        return apply_transposed(layer, p, x, run.ctx, None)
     flat = {name: value.reshape(-1) for name, value in p.items()}
     return apply_layer(layer, flat, x.reshape(-1, p["gamma"].size), run.ctx).reshape(x.shape)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.nn.operators.program import REFERENCE, Step, iter_references, remove_unused_steps
@@ -39,6 +39,8 @@ RULES: tuple[tuple[Any, tuple[Any, ...]], ...] = (
     (("mul", Y, ("silu", X)), ("gate_by_silu", X, Y)),
     (("gather", ("log_softmax", X, DIM), AXIS, Y), ("gather_log_softmax", X, DIM, AXIS, Y)),
 )
+# The operators that batch normalization can apply, and their names among the `FUSED_ACTIVATIONS`.
+ACTIVATIONS = {"hardswish": "hard_swish", "relu6": "relu6", "sigmoid": "sigmoid", "silu": "silu"}
 
 
 def replace_patterns(steps: Sequence[Step], results: Sequence[str]) -> tuple[Step, ...]:
@@ -46,10 +48,27 @@ def replace_patterns(steps: Sequence[Step], results: Sequence[str]) -> tuple[Ste
     # A value with another reader would be computed twice.
     uses = Counter([*results, *(name for step in steps for name in iter_references(step.args))])
     inner = {step.name: step for step in steps if uses[step.name] == 1}
-    replaced = tuple(_replace_step(step, inner) for step in steps)
+    merged = {step.name: step for step in steps}
+    for step in steps:
+        _merge_into_batch_norm(step, inner, merged)
+    inner = {name: merged[name] for name in inner}
+    replaced = tuple(_replace_step(step, inner) for step in merged.values())
     if all(new is old for new, old in zip(replaced, steps, strict=True)):
         return replaced
     return remove_unused_steps(replaced, results)
+
+
+def _merge_into_batch_norm(step: Step, inner: Mapping[str, Step], steps: dict[str, Step]) -> None:
+    """If a step is the only reader of a batch normalization and activates it, merge the two in `steps`, in place."""
+    is_relu6 = step.operator == "hardtanh" and tuple(step.args[1:]) == (0, 6)
+    activation = "relu6" if is_relu6 else ACTIVATIONS.get(step.operator)
+    output = None if activation is None else inner.get(step.args[0][1:])
+    if output is None or (output.operator, *output.args[1:]) != ("getitem", 0):
+        return
+    norm = steps.get(output.args[0][1:])
+    if norm is not None and norm.operator == "batch_norm" and norm.args[5] and not norm.args[8]:
+        steps[norm.name] = Step(norm.name, "activated_batch_norm", (norm.args, activation))
+        steps[step.name] = replace(output, name=step.name)
 
 
 def _replace_step(step: Step, steps: Mapping[str, Step]) -> Step:

@@ -12,7 +12,7 @@ from sparkdl._typing import Array
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
-from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
+from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.nn.operators.registry import OPERATORS, Run, apply_channels_last, expand_option
 
 MAX_POOLS: dict[int, Any] = {1: MaxPool1D, 2: MaxPool2D, 3: MaxPool3D}
@@ -63,9 +63,9 @@ def _resample_axis(x: Any, axis: int, matrix: Array) -> Any:
     return np.moveaxis(np.moveaxis(x, axis, -1) @ matrix.T.astype(x.dtype), -1, axis)
 
 
-def _adaptive_average_pool(x: Any, output_size: Sequence[int], *, run: Run) -> Any:
+def _adaptive_average_pool(x: Any, output_size: Sequence[int]) -> Any:
     if x.ndim == 4 and tuple(output_size) == (1, 1):
-        return apply_channels_last(GlobalAvgPool(), {}, x, run.ctx).reshape(*x.shape[:2], 1, 1)
+        return OPERATORS["mean"](x, (2, 3), True)
     for axis, out in enumerate(output_size, -len(output_size)):
         if out != x.shape[axis]:
             matrix = np.zeros((out, x.shape[axis]))

@@ -9,6 +9,7 @@ import numpy as np
 
 from sparkdl.nn._autodiff.traced import record, stop_gradient
 from sparkdl.nn.operators.registry import OPERATORS, register
+from sparkdl.ops.norm import sum_axes
 
 Dims = int | Sequence[int] | None
 
@@ -46,7 +47,7 @@ def _make_dispersion(function: Any) -> Callable[..., Any]:
 
 OPERATORS |= {
     name: _make_reduction(getattr(np, name))
-    for name in ("all", "amax", "amin", "any", "argmax", "argmin", "mean", "prod", "sum")
+    for name in ("all", "amax", "amin", "any", "argmax", "argmin", "prod", "sum")
 }
 OPERATORS |= {
     "max": _make_extremum(np.max, np.argmax, np.maximum),
@@ -54,6 +55,18 @@ OPERATORS |= {
     "std": _make_dispersion(np.std),
     "var": _make_dispersion(np.var),
 }
+
+
+@register()
+def _mean(x: Any, dim: Dims, keepdim: bool | None) -> Any:
+    axes = _to_axes(x, dim)
+    if axes is None or x.dtype.kind != "f" or not x.size:
+        return np.mean(x, axes, keepdims=bool(keepdim))
+    shape = x.shape
+    total = sum_axes(stop_gradient(x), tuple(np.arange(x.ndim)[np.ravel(axes)].tolist()))
+    count = x.size // total.size
+    y = record(total / count, (x, lambda dy: np.broadcast_to(dy / count, shape)))
+    return y if keepdim else y.squeeze(axes)
 
 
 @register()

@@ -95,7 +95,7 @@ def _chunk(x: Any, chunks: int, dim: int) -> Any:
 
 @register()
 def _unbind(x: Any, dim: int) -> Any:
-    return [_select(x, dim, i) for i in range(x.shape[dim])]
+    return [part.squeeze(dim) for part in np.split(x, x.shape[dim], dim)] if x.shape[dim] else []
 
 
 @register()

@@ -206,7 +206,25 @@ def activate_vector(v: Any, activation: int) -> Any:
         return v * gate if activation == SILU else gate
     if activation == HARD_SWISH:
         return v * _clip_vector(multiply_add(v, fill_vector(v, 1 / 6), fill_vector(v, 0.5)), 1.0)
-    return _clip_vector(v, 6.0 if activation == RELU6 else np.inf) if activation else v
+    if activation == RELU:
+        return select_if_greater(fill_vector(v, 0), v, fill_vector(v, 0), v)
+    return _clip_vector(v, 6.0) if activation else v
+
+
+@inline
+def backpropagate_vector(v: Any, dy: Any, activation: int) -> Any:
+    """Compute the input gradient of `activate_vector` at v. The activation must not be None."""
+    zero = fill_vector(v, 0)
+    one = fill_vector(v, 1)
+    if activation >= SILU:
+        gate = elementary.sigmoid_of_vector(v)
+        return dy * gate * (multiply_add(v, one - gate, one) if activation == SILU else one - gate)
+    if activation == HARD_SWISH:
+        slope = multiply_add(v, fill_vector(v, 1 / 3), fill_vector(v, 0.5))
+        slope = select_if_greater(v, fill_vector(v, -3), slope, zero)
+        return dy * select_if_greater(fill_vector(v, 3), v, slope, one)
+    dx = select_if_greater(v, zero, dy, zero)
+    return select_if_greater(fill_vector(v, 6), v, dx, zero) if activation == RELU6 else dx
 
 
 @subroutine

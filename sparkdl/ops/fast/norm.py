@@ -6,12 +6,13 @@ rows that the previous pass left in the cache.
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Double2, Real2, inline, kernel, supports_dtypes
+from sparkdl._typing import Array, Shape
+from sparkdl.compiled import Double2, Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.simd import (
     add_to_float64,
     count_lanes,
@@ -23,10 +24,13 @@ from sparkdl.compiled.simd import (
     select_if_greater,
     store_vector,
 )
+from sparkdl.ops.activation import FUSED_ACTIVATIONS
+from sparkdl.ops.fast.activation import RELU, activate_vector, backpropagate_vector, can_fuse
 from sparkdl.ops.norm import Gate
 from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
 ROWS = 16  # rows summed in the dtype of x before the partial sum is added to a float64 total
+MIN_SUMMED, MIN_CHANNELS = 1 << 13, 8  # elements and columns per matrix, below which NumPy's sum is as fast
 AHEAD = 1024  # elements between the current position and the prefetched one
 
 
@@ -34,9 +38,31 @@ def channel_sum(x: Array) -> Any:
     """Sum x (N, ..., C) over all but the channel axis, in the dtype of x."""
     if not supports_dtypes(x):
         return NotImplemented
-    total = np.zeros(x.shape[-1])
-    _sum_columns(_view_as_matrix(x), total)
-    return total.astype(x.dtype)
+    total = np.zeros((1, x.shape[-1]))
+    rows = _view_as_matrix(x)
+    _sum_columns(rows, rows[:0], total)
+    return total[0].astype(x.dtype)
+
+
+def sum_axes(x: Array, axes: Shape, factors: Array | None = None) -> Any:
+    """Sum x, or its product with `factors`, over axes that are adjacent in memory and not the innermost."""
+    if x.size < MIN_SUMMED or not axes or not supports_dtypes(x, x if factors is None else factors):
+        return NotImplemented
+    order = sorted(range(x.ndim), key=lambda axis: -x.strides[axis])
+    kept = [axis not in axes for axis in order]
+    first = kept.index(False)
+    dense = x.transpose(order)
+    channels = math.prod(dense.shape[first + len(axes) :])
+    is_dense = dense.flags.c_contiguous and (factors is None or factors.shape == x.shape)
+    groups = math.prod(dense.shape[:first])
+    if not is_dense or not all(kept[first + len(axes) :]) or channels < MIN_CHANNELS or x.size < groups * MIN_SUMMED:
+        return NotImplemented
+    rows = dense.reshape(-1, channels)
+    others = rows[:0] if factors is None else np.ascontiguousarray(factors.transpose(order)).reshape(rows.shape)
+    totals = np.zeros((groups, channels))
+    _sum_columns(rows, others, totals)
+    shape = [n if is_kept else 1 for n, is_kept in zip(dense.shape, kept, strict=True)]
+    return totals.astype(x.dtype).reshape(shape).transpose(np.argsort(order))
 
 
 def channel_sums_and_square_sums(x: Array) -> Any:
@@ -48,14 +74,15 @@ def channel_sums_and_square_sums(x: Array) -> Any:
     return sums
 
 
-def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False) -> Any:
-    """Compute y = (x - mean) scale + shift with per-channel vectors (C,), optionally followed by ReLU."""
-    if not supports_dtypes(x):
+def batch_norm(
+    x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False, *, activation: str | None = None
+) -> Any:
+    """Compute y = (x - mean) scale + shift with per-channel vectors (C,), followed by ReLU or another activation."""
+    if not supports_dtypes(x) or not can_fuse(x, activation):
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
-    _normalize_channels(
-        _view_as_matrix(x), _stack_channel_vectors(x, mean, scale, shift), int(relu), _view_as_matrix(y)
-    )
+    kind = RELU if relu else FUSED_ACTIVATIONS.index(activation)
+    _normalize_channels(_view_as_matrix(x), _stack_channel_vectors(x, mean, scale, shift), kind, _view_as_matrix(y))
     return y
 
 
@@ -64,8 +91,21 @@ def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = N
     if not supports_dtypes(x, dy) or x.shape != dy.shape:
         return NotImplemented
     sums, vectors = np.zeros((2, x.shape[-1])), _stack_channel_vectors(x, mean, *(relu or (0, 0)))
-    _sum_output_gradients(_view_as_matrix(x), _view_as_matrix(dy), vectors, int(relu is not None), sums)
+    rows = _view_as_matrix(x)
+    _sum_output_gradients(rows, _view_as_matrix(dy), vectors, 0 if relu is None else RELU, rows[:0], sums)
     return sums
+
+
+def activation_grad_and_sums(x: Array, dy: Array, mean: Array, gate: Gate, activation: str, overwrite: bool) -> Any:
+    """Backpropagate through the activation of `batch_norm`. Return that gradient and its `batch_norm_grad_sums`."""
+    if not supports_dtypes(x, dy) or x.shape != dy.shape or not can_fuse(x, activation):
+        return NotImplemented
+    dz = reuse_or_allocate(dy, overwrite)
+    sums = np.zeros((2, x.shape[-1]))
+    vectors = _stack_channel_vectors(x, mean, *gate)
+    kind = FUSED_ACTIVATIONS.index(activation)
+    _sum_output_gradients(_view_as_matrix(x), _view_as_matrix(dy), vectors, kind, _view_as_matrix(dz), sums)
+    return dz, sums
 
 
 def batch_norm_grad(
@@ -108,16 +148,34 @@ def _load_simd_vector(matrix: Any, row: int, first_col: int) -> Any:
     return load_vector(get_pointer(matrix) + (row * matrix.shape[1] + first_col), matrix.shape[1] - first_col)
 
 
+@inline
+def _locate_next_block(stop: int, k: int, c: int) -> int:
+    """Return where the sum of ROWS rows before `stop` at column k starts to prefetch, one vector per row downward.
+
+    Together, the sums of all columns then prefetch the memory before their rows in one sequential stream.
+    """
+    return (stop - ROWS) * c - k * ROWS - AHEAD
+
+
 @kernel
-def _sum_columns(x: Real2, total: Double1) -> None:
-    rows, c = x.shape
-    for stop in range(rows, 0, -ROWS):
-        for k in range(0, c, count_lanes(x)):
-            partial = fill_vector(x, 0)
-            for r in range(max(0, stop - ROWS), stop):
-                prefetch(get_pointer(x) + (r * c + k - max(AHEAD, ROWS * c)))
-                partial += _load_simd_vector(x, r, k)
-            add_to_float64(partial, get_pointer(total) + k, c - k)
+def _sum_columns(x: Real2, factors: Real2, totals: Double2) -> None:
+    """Sum as many equal groups of rows as `totals` has rows. Non-empty `factors` multiply x."""
+    c = x.shape[1]
+    rows = len(x) // max(1, len(totals))
+    for group in range(len(totals) - 1, -1, -1):
+        for stop in range((group + 1) * rows, group * rows, -ROWS):
+            for k in range(0, c, count_lanes(x)):
+                partial = fill_vector(x, 0)
+                upcoming = _locate_next_block(stop, k, c)
+                for r in range(max(group * rows, stop - ROWS), stop):
+                    upcoming -= count_lanes(x)
+                    prefetch(get_pointer(x) + upcoming)
+                    if len(factors):
+                        prefetch(get_pointer(factors) + upcoming)
+                        partial = multiply_add(_load_simd_vector(x, r, k), _load_simd_vector(factors, r, k), partial)
+                    else:
+                        partial += _load_simd_vector(x, r, k)
+                add_to_float64(partial, get_pointer(totals) + (group * c + k), c - k)
 
 
 @kernel
@@ -131,8 +189,10 @@ def _sum_values_and_squares(x: Real2, pivots: Real2, sums: Double2) -> None:
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
             total, squares, pivot = fill_vector(x, 0), fill_vector(x, 0), _load_simd_vector(pivots, 0, k)
+            upcoming = _locate_next_block(stop, k, c)
             for r in range(max(0, stop - ROWS), stop):
-                prefetch(get_pointer(x) + (r * c + k - max(AHEAD, ROWS * c)))
+                upcoming -= count_lanes(x)
+                prefetch(get_pointer(x) + upcoming)
                 centered = _load_simd_vector(x, r, k) - pivot
                 total, squares = total + centered, multiply_add(centered, centered, squares)
             add_to_float64(total, get_pointer(sums) + k, c - k)
@@ -144,21 +204,24 @@ def _sum_values_and_squares(x: Real2, pivots: Real2, sums: Double2) -> None:
 
 
 @kernel
-def _normalize_channels(x: Real2, coefficients: Real2, relu: int, y: Real2) -> None:
-    """Compute y = (x - mean) scale + shift and optionally ReLU. `coefficients` stacks mean, scale and shift."""
-    (rows, c), floor = x.shape, fill_vector(x, 0.0 if relu else -np.inf)
+def _normalize_channels(x: Real2, coefficients: Real2, activation: int, y: Real2) -> None:
+    """Compute y = (x - mean) scale + shift and its activation. `coefficients` stacks mean, scale and shift."""
+    rows, c = x.shape
     for r in range(rows):
         for k in range(0, c, count_lanes(x)):
             prefetch(get_pointer(x) + (r * c + k + AHEAD))
             prefetch(get_pointer(y) + (r * c + k + AHEAD))
             centered = _load_simd_vector(x, r, k) - _load_simd_vector(coefficients, 0, k)
             v = multiply_add(centered, _load_simd_vector(coefficients, 1, k), _load_simd_vector(coefficients, 2, k))
-            store_vector(get_pointer(y) + (r * c + k), select_if_greater(floor, v, floor, v), c - k)  # propagates NaN
+            store_vector(get_pointer(y) + (r * c + k), activate_vector(v, activation), c - k)
 
 
 @kernel
-def _sum_output_gradients(x: Real2, dy: Real2, coefficients: Real2, relu: int, sums: Double2) -> None:
-    """Sum dy and dy (x - mean) per channel for BatchNorm. The rows of `coefficients` are mean, scale and shift."""
+def _sum_output_gradients(x: Real2, dy: Real2, coefficients: Real2, activation: int, dz: Real2, sums: Double2) -> None:
+    """Sum d and d (x - mean) per channel, where d is the gradient before the activation. A non-empty dz receives d.
+
+    The rows of `coefficients` are mean, scale and shift.
+    """
     (rows, c), zero = x.shape, fill_vector(x, 0)
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
@@ -168,13 +231,16 @@ def _sum_output_gradients(x: Real2, dy: Real2, coefficients: Real2, relu: int, s
                 _load_simd_vector(coefficients, 2, k),
             )
             total, weighted = zero, zero
+            upcoming = _locate_next_block(stop, k, c)
             for r in range(max(0, stop - ROWS), stop):
-                upcoming = r * c + k - max(AHEAD, ROWS * c)
+                upcoming -= count_lanes(x)
                 prefetch(get_pointer(x) + upcoming)
                 prefetch(get_pointer(dy) + upcoming)
                 centered, d = _load_simd_vector(x, r, k) - mean, _load_simd_vector(dy, r, k)
-                if relu:
-                    d = select_if_greater(multiply_add(centered, scale, shift), zero, d, zero)
+                if activation:
+                    d = backpropagate_vector(multiply_add(centered, scale, shift), d, activation)
+                if len(dz):
+                    store_vector(get_pointer(dz) + (r * c + k), d, c - k)
                 total, weighted = total + d, multiply_add(centered, d, weighted)
             add_to_float64(total, get_pointer(sums) + k, c - k)
             add_to_float64(weighted, get_pointer(sums) + (c + k), c - k)

@@ -57,6 +57,8 @@ FORMULAS = [  # x (N, 3, 4), W (4, 4)
     lambda x, W: np.einsum("ntd,ntd,ef->nt", x, x[:, :1], W) + np.einsum("ntd,ntd->nt", x[:, :1], x),
     lambda x, W: np.concatenate([x, x * W[0], np.ones((len(x), 3, 1))], axis=-1),
     lambda x, W: np.stack(np.split(x, 2, axis=2), 1) * np.array_split(W, [1, 3], 1)[1][0],
+    lambda x, W: np.concatenate(np.split(x * W[0], [3, 1], 2), 2),
+    lambda x, W: (lambda a, b: (a + b) * W[0] + np.sin(a) * b + (a + a))(np.tanh(x), x @ W),
     lambda x, W: np.hstack([x[:, 0], np.column_stack([x[:, 1, 0], x[:, 2]])]) * np.vstack([W[0], W]).sum(),
     lambda x, W: np.moveaxis(x, 1, -1) * x.transpose(0, 2, 1) + np.expand_dims(W.T[0], 1).reshape(1, -1, 1).squeeze(0),
     lambda x, W: x[:, [0, 0, 2]] * W[np.array([1, 1, -1])] + x[..., ::-1] + W[x.argmax(-1), 0][..., None],
@@ -170,6 +172,27 @@ def test_precision_and_buffers_are_kept_and_the_trace_is_freed():
         assert tape() is None
     finally:
         gc.enable()
+
+
+def test_a_gradient_that_a_sublayer_keeps_is_not_overwritten():
+    zeros = np.zeros((2, 4))
+
+    @dataclass(frozen=True)
+    class Stop(nn.Layer):
+        def forward(self, p, x, ctx):
+            return x.copy(), None
+
+        def backward(self, p, cache, dy, g, ctx):
+            return zeros
+
+    def add_branches(x, W):
+        h = x @ W
+        return 2 * h + nn.apply_layer(Stop(), {}, h, nn.Ctx())
+
+    layer, p, g = Formula(add_branches), {"W": np.eye(4)}, {"W": np.zeros((4, 4))}
+    dx = layer.backward(p, layer.forward(p, zeros + 1, nn.Ctx())[1], zeros + 1, g, nn.Ctx())
+    assert (dx == 2).all()
+    assert not zeros.any()
 
 
 def test_a_subclass_may_add_a_backward_pass():

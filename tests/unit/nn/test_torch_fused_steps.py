@@ -68,6 +68,17 @@ def bag(x, table, mode):
     return F.embedding_bag((3 * x.detach().abs()).long() % 5, table, mode=mode, padding_idx=2) * x[:, :1]
 
 
+def excite(x, w):
+    x = x.permute(0, 3, 1, 2)
+    return x * (x.mean((2, 3), keepdim=True) + F.adaptive_avg_pool2d(x.sin(), 1)).sigmoid() * w + x
+
+
+def add_branches(x, weight):
+    """The sum hands one gradient to two branches that would both overwrite it."""
+    left, right = (F.batch_norm(a, None, None, weight, training=True) for a in (x, x.sin()))
+    return (F.silu(left) + right.relu()).sin() + x
+
+
 FUSED = {
     "gelu": (Function(gelu), (7,)),
     "scale_by_rms": (Function(normalize, (24,)), (3, 24)),
@@ -79,6 +90,7 @@ FUSED = {
     "gate_by_silu": (Function(lambda x: F.silu(4 * x[..., :19]) * x[..., 19:]), (3, 38)),
     "gate_by_silu of broadcast values": (Function(lambda x, w: w * F.silu(x), (5,)), (3, 5)),
     "gate_by_silu of constant values": (Function(lambda x: x.detach().cos() * F.silu(x)), (3, 5)),
+    "activated_batch_norm in branches with one gradient": (Function(add_branches, (5,)), (5, 7)),
     "gather_log_softmax": (Function(pick), (37,)),
     "gather_log_softmax of two classes": (Function(lambda x: pick(x, count=2)), (37,)),
     "gather_log_softmax along another axis": (Function(lambda x: pick(x, dim=2)), (4, 5)),
@@ -102,6 +114,8 @@ OTHERS = {
     "shared filters": (Function(lambda x, w: F.conv1d(F.conv1d(x, w / 8), w / 8), (80, 80, 3)), (80, 6)),
     "pointwise filters": (Function(lambda x, w, b: F.conv2d(x, w, b).relu(), (5, 3, 1, 1), (5,)), (3, 2, 4)),
     "strided pointwise filters": (Function(lambda x, w: F.conv1d(x, w, stride=2, padding=1), (5, 3, 1)), (3, 6)),
+    "squeeze and excitation": (Function(excite, (19, 1, 1)), (21, 22, 19)),
+    "an unused part": (Function(lambda x: torch.mul(*x.permute(2, 0, 3, 1).unbind()[::2])), (2, 3, 4)),
     "hard swish": (Function(lambda x: F.hardswish(4 * x)), (33,)),
 }
 
@@ -139,6 +153,21 @@ def test_only_exact_patterns_are_replaced_and_a_pass_matches_pytorch_without_gar
         assert tape() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize(
+    ("activate", "merged"),
+    [
+        *((F.silu, "silu"), (F.hardswish, "hard_swish"), (torch.nn.ReLU6(), "relu6"), (torch.sigmoid, "sigmoid")),
+        *((F.hardtanh, None), (lambda x: F.silu(x) + x, None), (lambda x: F.silu(x.relu()), None)),
+    ],
+)
+def test_batch_norm_applies_the_activation_that_is_its_only_reader(activate, merged):
+    module = Function(lambda x, w: activate(F.batch_norm(x, None, None, 20 * w, w, training=True)), (19,))
+    torch.manual_seed(0)
+    graph = assert_matches_torch(module, lambda rows: [torch.randn(rows, 19, 5)], "float32")
+    steps = replace_patterns(graph.steps, [graph.outputs[0].name])
+    assert [step.args[1] for step in steps if step.operator == "activated_batch_norm"] == ([merged] if merged else [])
 
 
 @pytest.mark.parametrize(

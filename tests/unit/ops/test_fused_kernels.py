@@ -27,6 +27,7 @@ from sparkdl.ops.activation import (
 )
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.embedding import scatter_columns
+from sparkdl.ops.norm import sum_axes
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.softmax import gather_log_softmax, gather_log_softmax_grad
 from sparkdl.ops.window import Window
@@ -156,6 +157,13 @@ def test_fused_activations_keep_their_relative_precision_and_nan(activation, dty
         expected = activate_in_place(x.astype(np.float64), activation)
     with use_compiled_kernels(True):
         np.testing.assert_allclose(activate_in_place(x, activation), expected, 30 * np.finfo(dtype).eps, 1e-37)
+
+
+@pytest.mark.parametrize("axes", [(2, 3), (0, 2, 3), (0,), (2,), (1,), (0, 3)])
+def test_sums_over_axes_match_numpy_in_any_memory_order(axes):
+    x = draw(3, 23, 21, 19).transpose(0, 3, 1, 2)
+    factors = (None, x.copy("K") + 1, x.copy("C"), x[:1], x > 0)
+    assert_kernels_match_numpy(lambda: [sum_axes(a, axes, b) for a in (x, x.copy("C"), x[::-1]) for b in factors])
 
 
 def test_silu_gate_matches_numpy():
