@@ -16,7 +16,7 @@ from sparkdl.apps.tabular import backtest, bags
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.stats import time_split
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.train import INTERRUPTED, BestModel, Callback, TimeBudget
+from sparkdl.train import INTERRUPTED, Callback, EarlyStopping, TimeBudget
 from sparkdl.tuning import search
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -343,7 +343,7 @@ def test_the_backtest_of_a_large_table_runs_beside_the_ranks_with_the_same_resul
         return run_backtest(planned, freeze, stored, epochs, signals)
 
     monkeypatch.setattr(backtest, "_run_backtest", record)
-    best = BestModel("epoch", "max" if kept_epoch == 2 else "min")
+    best = EarlyStopping("epoch", patience=5, mode="max" if kept_epoch == 2 else "min", restore_best=True)
     beside = fit(backend="processes", strategy="allreduce", callbacks=[best])
     assert beside.saved_epoch == kept_epoch
     assert calls == [(False, 2), (True, 1)][: 3 - kept_epoch]
