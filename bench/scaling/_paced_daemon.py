@@ -24,7 +24,6 @@ class Pace(NamedTuple):
     Attributes:
         pass_s: The fixed cost of a forward and backward pass.
         token_s: Their cost per token.
-        forward_share: The share of the forward pass in both.
         paced_steps: The number of steps that sleep, after the warm-up. If 0, all sleeps are only recorded.
         slowdown: The factor by which those steps' sleeps are stretched.
         ledger: The file to which the workers append their records.
@@ -32,7 +31,6 @@ class Pace(NamedTuple):
 
     pass_s: float
     token_s: float
-    forward_share: float
     paced_steps: int = 0
     slowdown: float = 1.0
     ledger: str = ""
@@ -59,13 +57,8 @@ def install(pace: Pace) -> None:
     steps = itertools.count()
 
     def forward(layer: PackedTransformer, p: Any, x: np.ndarray, ctx: Ctx) -> tuple[np.ndarray, None]:
-        seconds = pace.forward_share * pace.estimate_gradient_s(np.count_nonzero(x))
         if ctx.train:
             passes.append(np.count_nonzero(x))
-        elif pace.paced_steps:
-            time.sleep(seconds)
-        else:
-            pace.record("skipped_inference", 0, seconds)
         return draw_outputs(layer, x), None
 
     def pace_gradient(*args: Any, **more: Any) -> Any:

@@ -4,16 +4,15 @@ python -m bench.scaling.fine_tuning [MODEL ...] [--rows 10000] [--cores 16 64 25
 
 Real steps on one core give the fixed cost of a transformer's pass and the cost of a token. `fit` then runs on local
 Spark with one task slot per core, and chooses its batch size and its workers. The workers sleep for those costs instead
-of running the transformer. Reading, broadcasts, the allreduce, the optimizer and the driver's work are real. The
-workers start with their imports done, and without compiled kernels. On one core, the sleeps are added up instead.
-
+of running the transformer. The allreduce and the optimizer are real. On one core, the sleeps are added up instead.
 The ranks share this machine's few cores. Some steps are therefore stretched by the ranks per core, or by less if they
-are long, and their time is divided by that factor and stands for all steps. The time around the steps is not corrected,
-so it is longer than on a cluster with a core for each worker.
+are long, and their time is divided by that factor and stands for all steps.
 
-Beyond 64 cores, the steps are simulated on hosts of 16 cores at 10 Gbit/s. The time around them is that of the largest
-real run, plus the planner's estimate for starting the further workers. ResNet-20 trains from scratch on 50,000 images,
-with the settings of `bench.deep.image_batches`. Its steps are always simulated, and its call lacks reading and
+The time around the steps is the critical path of a real fit on at most 8 slots, from `bench.scaling.critical_path`,
+plus the planner's estimate for starting any further workers.
+
+Beyond 64 cores, the steps are simulated on hosts of 16 cores at 10 Gbit/s. ResNet-20 trains from scratch on 50,000
+images, with the settings of `bench.deep.image_batches`. Its steps are always simulated, and its call lacks reading and
 validation.
 
 The minibatches and the transformers' dropout do not depend on the cores, so each of their points has the loss of a fit
@@ -33,6 +32,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -44,7 +44,7 @@ from pyspark.sql import SparkSession
 import sparkdl
 from bench.data.folder import require_data
 from bench.deep.image_batches import SETTINGS as RESNETS
-from bench.scaling import _cluster
+from bench.scaling import _cluster, critical_path
 from bench.scaling._cluster import BIT_S, CORES_PER_HOST, WITHIN_HOST, describe_link, open_simulation
 from bench.scaling._fits import ROOT, Problem
 from bench.scaling._paced_daemon import WARM_UP_STEPS, Pace, draw_outputs
@@ -74,6 +74,7 @@ TARGETS = {
     ("smollm2", 100_000, 256, "call"): 150,
 }
 MAX_REAL_CORES = 64
+MAX_METERED_CORES = 8  # each has a copy of the real model
 SAMPLE_ROWS = 10_000  # that are read without Spark, to time steps and to simulate
 ROUND = (1, 2, 4, 8, 16)  # the rows of the steps that are timed on one core
 ROUNDS = 4  # the first is a warm-up
@@ -116,29 +117,27 @@ def measure_pace(problem: Problem) -> Pace:
     select = ShardBatchSampler.get_minibatch_indices
     forward = PackedTransformer.forward
     gradient = ShardWorker.gradient
-    steps: list[np.ndarray] = []  # the passes, tokens, forward seconds and gradient seconds of each
+    steps: list[np.ndarray] = []  # the passes, tokens and gradient seconds of each
 
     def select_few(sampler: ShardBatchSampler, epoch: int, step: int) -> list[np.ndarray]:
         return [np.concatenate(select(sampler, epoch, step))[: ROUND[step % len(ROUND)]]]
 
-    def time_forward(layer: PackedTransformer, p: Any, x: np.ndarray, ctx: Ctx) -> Any:
+    def count_tokens(layer: PackedTransformer, p: Any, x: np.ndarray, ctx: Ctx) -> Any:
         if not ctx.train:
             return draw_outputs(layer, x), None
-        started = time.process_time()
-        result = forward(layer, p, x, ctx)
-        steps[-1] += 1, np.count_nonzero(x), time.process_time() - started, 0
-        return result
+        steps[-1][:2] += 1, np.count_nonzero(x)
+        return forward(layer, p, x, ctx)
 
     def time_gradient(*args: Any, **more: Any) -> Any:
-        steps.append(np.zeros(4))
+        steps.append(np.zeros(3))
         started = time.process_time()
         result = gradient(*args, **more)
-        steps[-1][3] = time.process_time() - started
+        steps[-1][2] = time.process_time() - started
         return result
 
     with (
         patch.object(ShardBatchSampler, "get_minibatch_indices", select_few),
-        patch.object(PackedTransformer, "forward", time_forward),
+        patch.object(PackedTransformer, "forward", count_tokens),
         patch.object(ShardWorker, "gradient", time_gradient),
     ):
         callbacks = [_StopAfter(ROUNDS * len(ROUND)), QUIET]
@@ -146,8 +145,8 @@ def measure_pace(problem: Problem) -> Pace:
             problem.train, problem.net, problem.spec, workers=1, training={"dashboard": False}, callbacks=callbacks
         )
     timed = np.array(steps[len(ROUND) :])
-    pass_s, token_s = np.linalg.lstsq(timed[:, :2], timed[:, 3])[0].tolist()
-    return Pace(max(0.0, pass_s), token_s, float(timed[:, 2].sum() / timed[:, 3].sum()))
+    pass_s, token_s = np.linalg.lstsq(timed[:, :2], timed[:, 2])[0].tolist()
+    return Pace(max(0.0, pass_s), token_s)
 
 
 def measure_update_s(task: FitSpec, workers: int) -> float:
@@ -188,9 +187,8 @@ def stretch(pace: Pace, plan: FitPlan) -> Pace:
 
 
 def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Point:
-    """Time one call of `fit` with paced workers, in a new session."""
-    problem.train.to_parquet(folder / "rows.parquet", index=False)
-    pace = pace._replace(ledger=str(folder / "ledger.csv"))
+    """Time the steps of a fit on the rows in `folder`, with paced workers in a new session."""
+    pace = pace._replace(ledger=str(folder / f"ledger-{cores}.csv"))
     settings = {
         "spark.driver.memory": "4g",
         "spark.executorEnv.PACE": json.dumps(pace),
@@ -206,10 +204,7 @@ def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Poin
         patch("sparkdl.api.training.memory._measure_demands", return_value=()),
     ):
         rows = spark.read.parquet(str(folder / "rows.parquet"))
-        rows.count()  # the first job of a JVM is slow
-        started = time.perf_counter()
         model = sparkdl.fit(rows, problem.net, problem.spec, training={"dashboard": False}, callbacks=QUIET)
-        call_s = time.perf_counter() - started
     ledger = pd.read_csv(pace.ledger, names=["kind", "step", "seconds"])
     skipped = ledger.groupby("kind").seconds.sum()
     starts = ledger[ledger.kind == "start"].groupby("step").seconds.mean().to_numpy()[WARM_UP_STEPS:]
@@ -218,24 +213,34 @@ def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Poin
         step_s = (starts[pace.paced_steps] - starts[0]) / pace.paced_steps / pace.slowdown
     else:
         step_s = np.diff(starts).mean() + skipped["skipped_step"] / model.updates
-    # The warm-up step counts as a usual one, and what it takes beyond that belongs to the time around the steps.
-    real_steps_s = starts[-1] - starts[0] + (WARM_UP_STEPS + 1) * np.median(np.diff(starts)[pace.paced_steps :])
-    around_s = call_s - real_steps_s + skipped.get("skipped_inference", 0.0)
     steps_s = float(model.updates * step_s)
     workers, batch_size = (model.settings[f"training.{key}"].value for key in ("workers", "batch_size"))
-    return Point(cores, workers, batch_size, float(around_s + steps_s), steps_s, is_simulated=False)
+    return Point(cores, workers, batch_size, steps_s, steps_s, is_simulated=False)
 
 
-def simulate(simulation: _cluster.Simulation, rows: int, pace: Pace, cores: int, largest: Point) -> Point:
-    """Simulate the steps of the planned fit, and take the time around them from the largest real run."""
+def simulate(simulation: _cluster.Simulation, rows: int, pace: Pace, cores: int) -> Point:
+    """Simulate the steps of the planned fit."""
     plan = simulation.plan(rows, cores)
     task = plan.fit_spec
     compute_s = estimate_gradient_s(plan, pace) + measure_update_s(task, plan.workers)
     cluster = Cluster(plan.workers, describe_link(BIT_S), CORES_PER_HOST, WITHIN_HOST)
     steps_s = task.total_steps * simulation.simulate_step_s(rows, plan, cluster, np.array([compute_s]))
-    start_s = estimate_start_s(plan.workers, "network") - estimate_start_s(largest.workers, "network")
-    call_s = largest.call_s - largest.steps_s + start_s + steps_s
-    return Point(cores, plan.workers, task.training.batch_size, call_s, steps_s, is_simulated=True)
+    return Point(cores, plan.workers, task.training.batch_size, steps_s, steps_s, is_simulated=True)
+
+
+@cache
+def measure_around_s(name: str, folder: Path, slots: int) -> float:
+    """Return the critical path around the steps of a named model's fit on the rows in `folder`."""
+    net, _, feature, label = MODELS[name]
+    options = {"net": net, "features": feature, "label": label}
+    return critical_path.measure(critical_path.Workload(str(folder / "rows.parquet"), options, real_steps=2), slots)[0]
+
+
+def add_time_around(point: Point, name: str, folder: Path) -> Point:
+    """Add the time around the steps to a point whose call has only its steps."""
+    slots = min(point.cores, MAX_METERED_CORES)
+    start_s = estimate_start_s(point.workers, "network") - estimate_start_s(min(point.workers, slots), "network")
+    return point._replace(call_s=point.steps_s + measure_around_s(name, folder, slots) + start_s)
 
 
 def measure_transformer(name: str, rows: int, cores: Sequence[int]) -> list[Point]:
@@ -245,14 +250,14 @@ def measure_transformer(name: str, rows: int, cores: Sequence[int]) -> list[Poin
     pace = measure_pace(sample)
     print(f"{name}: {1e3 * pace.pass_s:.1f} ms per pass, {1e3 * pace.token_s:.2f} ms per token", flush=True)
     points = []
-    with open_simulation(sample) as simulation:
+    with open_simulation(sample) as simulation, tempfile.TemporaryDirectory() as folder:
+        problem.train.to_parquet(Path(folder, "rows.parquet"), index=False)
         # The first fit in a JVM is the slowest, and must not be the reference.
         for count in sorted({1, *(count for count in cores if count <= MAX_REAL_CORES)}, reverse=True):
             own = pace if count == 1 else stretch(pace, simulation.plan(rows, count))
-            with tempfile.TemporaryDirectory() as folder:
-                points.append(run_on_spark(problem, own, count, Path(folder)))
-        points += [simulate(simulation, rows, pace, count, points[0]) for count in cores if count > MAX_REAL_CORES]
-    return sorted(points)
+            points.append(run_on_spark(problem, own, count, Path(folder)))
+        points += [simulate(simulation, rows, pace, count) for count in cores if count > MAX_REAL_CORES]
+        return [add_time_around(point, name, Path(folder)) for point in sorted(points)]
 
 
 def simulate_resnet(name: str, cores: Sequence[int]) -> Iterator[Point]:
