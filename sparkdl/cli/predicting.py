@@ -8,8 +8,6 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
-from pyspark.ml.functions import vector_to_array
-from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import Column, DataFrame, DataFrameWriter, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
@@ -31,7 +29,7 @@ from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.lake.output.folders import WRITE_JOB_ID, list_marker_columns, require_earlier_predictions
 from sparkdl.lake.output.partitions import overwrite_partitions, try_writer
 from sparkdl.lake.output.pins import Pins
-from sparkdl.lake.output.tables import TableOutput
+from sparkdl.lake.output.tables import TableOutput, convert_vector
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
@@ -205,8 +203,8 @@ def _create_dataframe_writer(
 def _convert_column_for_output(column: T.StructField, flatten: bool, escape_formulas: bool) -> Column:
     value = quote_column(column.name)
     data_type = column.dataType
-    if isinstance(data_type, VectorUDT):
-        value = F.when(value.isNotNull(), vector_to_array(value))
+    if isinstance(data_type, T.UserDefinedType) and data_type.scalaUDT() == "org.apache.spark.ml.linalg.VectorUDT":
+        value = convert_vector(value)
         data_type = T.ArrayType(T.DoubleType())
     if flatten and isinstance(data_type, T.ArrayType | T.MapType | T.StructType):
         value = F.to_json(value, FULL_TIMES)

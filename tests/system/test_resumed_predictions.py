@@ -247,6 +247,28 @@ def test_equal_rows_are_scored_once(spark, folder, tmp_path):
     assert len(pd.read_parquet(folder / "out")) == 300
 
 
+def test_a_first_run_takes_few_spark_jobs_and_writes_what_a_large_job_does(spark, folder, monkeypatch):
+    rows = REVIEWS[:FEW_ROWS].assign(text=REVIEWS.text.where(REVIEWS.id % 3 > 0, "a fee"))
+    (folder / "in.parquet").unlink()
+    pq.write_to_dataset(pa.table(rows.assign(part=rows.id // 110)), folder / "in.parquet", ["part"])
+    list_jobs = spark.sparkContext.statusTracker().getJobIdsForGroup
+    earlier = set(list_jobs())
+    run(folder, "small")
+    assert 0 < len(set(list_jobs()) - earlier) <= 13
+    monkeypatch.setattr(resuming, "CROWDED_BUCKET_ROWS", 10)
+    monkeypatch.setattr(resuming, "BROADCAST_BYTES", 0)
+    run(folder, "large")
+    small, large = (pq.read_table(folder / name) for name in ("small", "large"))
+    assert small.equals(large)
+    assert len(small) == FEW_ROWS
+    assert not small.schema.field("probability").type.value_field.nullable
+    monkeypatch.setattr(resuming, "MIN_ROWS", FEW_ROWS + 1)
+    run(folder, "direct")
+    direct = pq.read_table(folder / "direct")
+    assert direct["id"] == small["id"]
+    assert direct.schema == small.schema
+
+
 def test_a_job_without_a_progress_folder_still_runs(folder, count_rows, caplog):
     REVIEWS[:FEW_ROWS].to_parquet(folder / "in.parquet")
     count_rows(lambda: run(folder, "out"), 100)

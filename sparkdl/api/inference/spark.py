@@ -58,10 +58,13 @@ MIN_INT8_GAIN = 1.2
 _int8_hints: set[str] = set()  # that this process has logged
 
 
-def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | None = None) -> DataFrame:
+def transform(
+    df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | None = None, split: bool = True, vectors: bool = True
+) -> DataFrame:
     """Add a model's prediction columns to a Spark DataFrame.
 
-    `renamed` maps the column names used in training to their names in `df`.
+    `renamed` maps the column names used in training to their names in `df`. Without `split`, the rows keep their
+    partitions. Without `vectors`, arrays take the place of Spark ML's vectors.
     """
     require_running_session(df.sparkSession)
     current = {name: (renamed or {}).get(name, name) for name in scorer.data.scoring_spec.required_columns}
@@ -70,7 +73,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
         # The result keeps the input's own vectors.
         copies = {RESIZED + name: column for name, column in resized.items()}
         current |= {name: RESIZED + own for name, own in current.items() if own in resized}
-        return transform(df.withColumns(copies), scorer, renamed=current).drop(*copies)
+        return transform(df.withColumns(copies), scorer, renamed=current, split=split, vectors=vectors).drop(*copies)
     normalize: Callable[[str], str] = str if is_case_sensitive(df.sparkSession) else str.lower
     taken = set(map(normalize, df.columns))
     outputs = {key: scorer.outputs.get_column_name(key) for key in scorer.schema.names}
@@ -95,7 +98,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
         networks = [(scorer.model.net, scorer.model.in_shape), *((each.net, each.in_shape) for each in frozen)]
         suggest_int8(df, list(sources.values()), networks, "Score with model.quantized() or --int8")
     cost = scorer.row_cost.rename(sources)
-    df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
+    df = split_for_scoring(df, list(sources.values()), cost, spec.shape) if split else df
     if cost.is_sampled and COPY in df.columns:
         sources[COPY] = COPY
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
@@ -107,7 +110,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     columns = []
     for field in scorer.schema:
         column = F.col(struct)[field.name]
-        as_vector = field.dataType == VECTOR and not scorer.outputs.plain_types
+        as_vector = vectors and field.dataType == VECTOR and not scorer.outputs.plain_types
         size = scorer.count_entries(field.name) if as_vector else 0
         metadata = {"metadata": {"ml_attr": {"num_attrs": size}}} if size else {}
         column = _convert_array_to_ml_vector(column) if as_vector else column

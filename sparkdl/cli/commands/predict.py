@@ -266,10 +266,10 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
         if in_place and table is not None and table.format == "iceberg":
             rows = _drop_empty_output_columns(rows, scorer)
 
-        def score(part: DataFrame) -> DataFrame:
-            return transform(part, scorer).drop(UNSEEN_COLUMN)
+        def score(part: DataFrame, split: bool = True) -> DataFrame:
+            return transform(part, scorer, split=split, vectors=False).drop(UNSEEN_COLUMN)
 
-        scored = score(rows)
+        scored = score(rows, split=not scorer.row_cost.is_expensive)  # `ResumableScoring` splits those rows
         unseen = model.measure_unseen_categories(rows)
         inputs = list(map_copied_columns(rows.columns))
         if output.keep is None:  # the paths identify the images of a folder

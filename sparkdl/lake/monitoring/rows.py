@@ -25,6 +25,7 @@ from sparkdl.config import LakeConfig
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.errors import DataError
 from sparkdl.lake.monitoring.measuring import AMBIGUOUS, LABEL, VALUES
+from sparkdl.lake.output.tables import convert_vector
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, add_partition_values
 from sparkdl.lake.sources.base import LakeSource
@@ -173,8 +174,4 @@ def _join_by_key(rows: DataFrame, found: DataFrame, keys: Sequence[str]) -> Data
 def _unwrap_vector(rows: DataFrame, name: str) -> Column:
     """Select a column, with a Spark ML vector as an array."""
     column = quote_column(name)
-    if not isinstance(rows.schema[name].dataType, UserDefinedType):
-        return column
-    from pyspark.ml.functions import vector_to_array
-
-    return F.when(column.isNotNull(), vector_to_array(column))
+    return convert_vector(column) if isinstance(rows.schema[name].dataType, UserDefinedType) else column

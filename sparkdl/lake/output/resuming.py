@@ -3,16 +3,20 @@
 Short tasks write their predictions to the job's progress folder, keyed by a hash of each row's features. A rerun scores
 only the rows whose key is missing. Changed rows are therefore scored again, and the input's row order and file layout
 do not matter. A join then adds the predictions to the input, and the output's own writer publishes the result.
+
+Every query costs a few tenths of a second, so a first run counts the rows once and skips the search for missing ones.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import posixpath
 import re
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +26,7 @@ from pyspark.sql import functions as F
 
 from sparkdl._counting import RowCounter, show_count
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.inference.spark import VECTOR
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data.names import select_sources
 from sparkdl.data.row_cost import COPY, RowCost
@@ -36,10 +41,15 @@ from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progr
 from sparkdl.lake.output.tables import TableOutput
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation, summarize_error
 from sparkdl.storage.files import list_folder
+from sparkdl.storage.pinning import pin_files
 
 log = logging.getLogger(__name__)
 
 MAX_TASKS = 20_000
+BUCKETS = 1 << 16  # groups of keys that stay in one task, so that their sizes give the rows of any number of tasks
+CROWDED_BUCKET_ROWS = 10_000  # beyond this, duplicates are dropped before they reach their task
+BROADCAST_BYTES = 8 << 20  # of stored predictions
+BUCKET = "__sparkdl_bucket"
 KEY = "__sparkdl_key"
 ORDER = "__sparkdl_order"
 FOUND = "__sparkdl_found"
@@ -54,7 +64,7 @@ CHANGED_INPUT = "Spark had to read rows again, and the input has changed meanwhi
 
 
 @dataclass
-class ResumableScoring:
+class ResumableScoring(AbstractContextManager["ResumableScoring"]):
     """A context manager that scores rows, and stores an expensive model's predictions until the output is written.
 
     Attributes:
@@ -75,9 +85,6 @@ class ResumableScoring:
     _progress: Progress | None = None
     _snapshot: DataFrame | None = None
 
-    def __enter__(self) -> ResumableScoring:
-        return self
-
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._snapshot is not None:
             with suppress(*SPARK_ENDED):
@@ -88,7 +95,10 @@ class ResumableScoring:
             self._progress.require_present(self.output)
 
     def run(self, rows: DataFrame, scored: DataFrame) -> DataFrame:
-        """Return the equivalent of `scored`, the lazy `score(rows)`. An expensive model scores the missing rows now."""
+        """Return the equivalent of `scored`, the lazy `score(rows)`. An expensive model scores the missing rows now.
+
+        Only the schema of an expensive model's `scored` is used.
+        """
         cost = self.scorer.row_cost
         if not cost.is_expensive:
             return scored
@@ -99,31 +109,44 @@ class ResumableScoring:
         with suppress(*SPARK_ERRORS):
             self._snapshot = keyed.persist(StorageLevel.DISK_ONLY)
         with translate_spark_errors():
-            tasks = _count_tasks(keyed, cost)
-        if not tasks:
-            return scored
+            counts, chars = _count_rows(keyed, cost)
         outputs = [quote_column(name) for name in scored.columns if name not in rows.columns]
         empty = scored.select(F.lit(b"").alias(KEY), F.lit(0).alias(COPY), *outputs).limit(0)
-        self._progress = progress = self._open_progress(empty)
+        self._progress = progress = None if counts.total() < MIN_ROWS else self._open_progress(empty)
         if progress is None:
-            return scored
+            return self.score(rows)
+        tasks = _count_tasks(counts.total(), chars, cost, count_slots(spark))
 
         def read_finished() -> DataFrame:
             reader = spark.read.schema(empty.schema).options(recursiveFileLookup=True, ignoreCorruptFiles=True)
             return reader.parquet(escape_glob(to_url(spark, progress.folder)))
 
         with translate_spark_errors():
-            distinct = keyed.select(KEY, COPY, *map(quote_column, features)).dropDuplicates([KEY, COPY])
-            missing = distinct.join(read_finished(), [KEY, COPY], "left_anti")
+            missing = keyed.select(BUCKET, KEY, COPY, *map(quote_column, features))
+            is_resumed = any(name.startswith("run-") for name in list_folder(progress.files, progress.folder))
+            if is_resumed or max(counts.values()) > CROWDED_BUCKET_ROWS:
+                missing = missing.dropDuplicates([KEY, COPY]).join(read_finished(), [KEY, COPY], "left_anti")
+                counts, _ = _count_rows(missing, cost)
+            if is_resumed:
+                log.warning("Continuing a stopped job: %s distinct rows are left to score", f"{counts.total():,}")
             # Each task has the same rows in the same order as without a stop, so even the rounding is the same.
-            ordered = missing.repartition(tasks, KEY, COPY).sortWithinPartitions(KEY, COPY)
-            with _count_progress(progress, missing, tasks) as folder:
-                writer = self.score(ordered).select(KEY, COPY, *outputs).write
+            distinct = missing.repartition(tasks, BUCKET).dropDuplicates([BUCKET, KEY, COPY])
+            writer = self.score(distinct.sortWithinPartitions(BUCKET, KEY, COPY)).select(KEY, COPY, *outputs).write
+            folder = posixpath.join(progress.folder, f"run-{secrets.token_hex(4)}")
+            counter = RowCounter("scoring", counts.total(), tally=_FinishedRows(progress, folder, counts, tasks))
+            with show_count(counter, uses_stderr=True):
                 writer.options(**TASK_COMMITS).parquet(to_url(spark, folder))
             finished = read_finished().dropDuplicates([KEY, COPY]).withColumn(FOUND, F.lit(True))
-        joined = keyed.join(finished, [KEY, COPY], "left")
+        # Spark declares that the arrays of any file may contain nulls, which would change the output's schema.
+        for name in (field.name for field in empty.schema if field.dataType == VECTOR):
+            values = F.transform(quote_column(name), lambda value: F.coalesce(value, F.lit(math.nan)))
+            finished = finished.withColumn(name, values)
+        # A broadcast join keeps the order of the rows, unless the numbering of their copies has changed it.
+        stored_bytes = sum(file.size for file in pin_files(progress.files, progress.folder).values())
+        keeps_order = stored_bytes <= BROADCAST_BYTES and not cost.is_sampled
+        joined = keyed.join(F.broadcast(finished) if keeps_order else finished, [KEY, COPY], "left")
         complete = joined.where(F.assert_true(F.col(FOUND).isNotNull(), CHANGED_INPUT).isNull())
-        return complete.orderBy(ORDER).select(*map(quote_column, scored.columns))
+        return (complete if keeps_order else complete.orderBy(ORDER)).select(*map(quote_column, scored.columns))
 
     def _open_progress(self, empty: DataFrame) -> Progress | None:
         """Create the progress folder. Warn and return None unless both Spark and this process can access it."""
@@ -159,24 +182,26 @@ class ResumableScoring:
         return folder
 
 
-def _count_tasks(rows: DataFrame, cost: RowCost) -> int:
-    """Run a Spark job to estimate the scoring work. Return the number of tasks, or 0 if too few rows need resuming."""
+def _count_rows(rows: DataFrame, cost: RowCost) -> tuple[Counter[int], float]:
+    """Run a Spark job that counts the rows by the hash of their bucket, and sums their cost in characters."""
     sources = {name: (select_sources(rows.columns, [name]) or [name])[0] for name in cost.text_chars}
-    count, chars = rows.agg(F.count("*"), F.sum(weigh_rows(cost.rename(sources)))).collect()[0]
-    if count < MIN_ROWS:
-        return 0
-    slots = count_slots(rows.sparkSession)
+    sums = rows.groupBy(F.hash(BUCKET)).agg(F.count("*"), F.sum(weigh_rows(cost.rename(sources)))).collect()
+    return Counter({bucket: count for bucket, count, _ in sums}), sum(chars for *_, chars in sums)
+
+
+def _count_tasks(count: int, chars: float, cost: RowCost, slots: int) -> int:
+    """Return the number of tasks for `count` rows that cost `chars` characters."""
     seconds = cost.estimate_operations(count, chars) / TASK_OPERATIONS
     wanted: float = min(max(LEAST_PARTS * slots, seconds / TASK_S), count / PART_ROWS, MAX_TASKS)
     return slots * max(1, round(wanted / slots))
 
 
 def _add_keys(rows: DataFrame, features: Sequence[str], cost: RowCost) -> DataFrame:
-    """Add each row's position, feature hash and copy number. Duplicates are numbered only if answers are sampled."""
+    """Add each row's position, feature hash, copy number and bucket. Copies count only if answers are sampled."""
     content = F.to_json(F.struct(*map(quote_column, features)), EXACT_TIMES)
     keyed = rows.select("*", F.monotonically_increasing_id().alias(ORDER), F.unhex(F.sha2(content, 256)).alias(KEY))
     copy = F.row_number().over(Window.partitionBy(KEY).orderBy(ORDER)) - 1 if cost.is_sampled else F.lit(0)
-    return keyed.withColumn(COPY, copy)
+    return keyed.withColumn(COPY, copy).withColumn(BUCKET, F.pmod(F.hash(KEY, COPY), F.lit(BUCKETS)))
 
 
 @dataclass(frozen=True)
@@ -185,25 +210,13 @@ class _FinishedRows:
 
     progress: Progress
     folder: str
-    rows_by_task: Mapping[int, int]
+    rows_by_hash: Mapping[int, int]
+    tasks: int
 
     @property
     def value(self) -> int:
         with suppress(OSError):
             matches = (re.match(r"part-(\d+)", name) for name in list_folder(self.progress.files, self.folder))
-            return sum(self.rows_by_task.get(task, 0) for task in {int(match[1]) for match in matches if match})
+            finished = {int(match[1]) for match in matches if match}
+            return sum(rows for bucket, rows in self.rows_by_hash.items() if bucket % self.tasks in finished)
         return 0
-
-
-@contextmanager
-def _count_progress(progress: Progress, missing: DataFrame, tasks: int) -> Iterator[str]:
-    """Yield a new folder for the predictions of the `missing` rows, and report the progress while it is written."""
-    counts = missing.groupBy(F.pmod(F.hash(KEY, COPY), F.lit(tasks))).count().collect()
-    rows_by_task = {row[0]: row[1] for row in counts}
-    total = sum(rows_by_task.values())
-    if any(name.startswith("run-") for name in list_folder(progress.files, progress.folder)):
-        log.warning("Continuing a stopped job: %s distinct rows are left to score", f"{total:,}")
-    folder = posixpath.join(progress.folder, f"run-{secrets.token_hex(4)}")
-    counter = RowCounter("scoring", total, tally=_FinishedRows(progress, folder, rows_by_task))
-    with show_count(counter, uses_stderr=True):
-        yield folder

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from pyspark.errors import AnalysisException
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
@@ -334,12 +334,12 @@ def create_delta_writer(location: Location, options: Mapping[str, Any]) -> Delta
 
 def vectors_to_arrays(rows: DataFrame) -> DataFrame:
     """Convert Spark ML vector columns to arrays, which other readers of a table understand."""
+    vectors = {name: convert_vector(quote_column(name)) for name, type_name in rows.dtypes if type_name == "vector"}
+    return rows.select(*(vectors.get(name, quote_column(name)).alias(name) for name in rows.columns))
+
+
+def convert_vector(column: Column) -> Column:
+    """Convert a column of Spark ML vectors to arrays."""
     from pyspark.ml.functions import vector_to_array  # slow to import: it loads pandas and SciPy
 
-    columns = []
-    for name, type_name in rows.dtypes:
-        column = quote_column(name)
-        if type_name == "vector":
-            column = F.when(column.isNotNull(), vector_to_array(column))
-        columns.append(column.alias(name))
-    return rows.select(*columns)
+    return F.when(column.isNotNull(), vector_to_array(column))
