@@ -19,6 +19,8 @@ from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.matmul import add_matmul, matmul
 
 Grads = MutableMapping[str, Any]  # same structure as Params; accumulated in place: g["W"] += ...
+# A narrow product with many terms is faster when transposed, because its left operand then needs no packing.
+NARROW_COLS, LONG_SUM = 48, 4096
 
 
 class LazilyZeroedGradient:
@@ -163,7 +165,10 @@ def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
     """Add the matrix product `a @ b` to a parameter's gradient `into`, in place. The gradient must be contiguous."""
     if isinstance(into, FrozenGradientPlaceholder):
         return
-    if isinstance(into, LazilyZeroedGradient) and into.empty:
+    if b.shape[1] <= NARROW_COLS < len(a) and len(b) >= LONG_SUM:
+        shape = (into if isinstance(into, np.ndarray) else into.array).shape
+        add_gradient(into, matmul(b.T, a.T).T.reshape(shape))
+    elif isinstance(into, LazilyZeroedGradient) and into.empty:
         matmul(a, b, into.get_array_to_overwrite().reshape(len(a), b.shape[1]))
     else:
         add_matmul(a, b, _get_gradient_array(into).reshape(len(a), b.shape[1]))

@@ -29,7 +29,6 @@ GATHERS = (
     np.take_along_axis,
     np.repeat,
     np.tile,
-    np.roll,
     np.flip,
     np.fliplr,
     np.flipud,
@@ -62,6 +61,10 @@ def _gather(function: Any, x: Any, *args: Any, **kwargs: Any) -> Any:
         return np.bincount(positions.reshape(-1), dy.reshape(-1), size).reshape(shape)
 
     return record(function(x.value, *args, **kwargs), (x, scatter))
+
+
+def _roll(x: Any, shift: Any, axis: Any = None) -> Any:
+    return record(np.roll(x.value, shift, axis), (x, lambda dy: np.roll(dy, np.negative(shift), axis)))
 
 
 def _pad(x: Any, pad_width: Any, mode: str = "constant", **kwargs: Any) -> Any:
@@ -139,6 +142,7 @@ RULES |= {
     np.vstack: lambda arrays: _concatenate([np.atleast_2d(x) for x in arrays]),
     np.column_stack: lambda arrays: _concatenate([x[:, None] if x.ndim == 1 else x for x in arrays], 1),
     np.pad: _pad,
+    np.roll: _roll,
     np.diff: _subtract_neighbors,
     np.diag: _take_or_build_diagonal,
     np.sort: lambda x, axis=-1: np.take_along_axis(x, np.argsort(x, axis, "stable"), axis),

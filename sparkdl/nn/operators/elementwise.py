@@ -12,7 +12,7 @@ from sparkdl.compiled.precision import round_to_bfloat16
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.layers import apply_layer, apply_transposed
 from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
-from sparkdl.nn.containers.fusion import _ReLUInPlace
+from sparkdl.nn.containers.fusion import _GELUInPlace, _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
 from sparkdl.nn.layers.elementwise import HardSwish
@@ -120,6 +120,12 @@ def _add_into(x: Any, other: Any) -> Any:
 def _relu_into(x: Any, *, run: Run) -> Any:
     """Apply ReLU, reusing the memory of x, which has no other reader."""
     return _activate(_ReLUInPlace(overwrite_grad=True), x, run)
+
+
+@register()
+def _gelu_into(x: Any, *, run: Run) -> Any:
+    """Apply the exact GELU, reusing the memory of x, which has no other reader."""
+    return _activate(_GELUInPlace(overwrite_grad=True), x, run)
 
 
 @register()

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl.nn.operators.fusion import NEW_RESULTS
 from sparkdl.nn.operators.program import REFERENCE, Step, iter_references, remove_unused_steps
 
 
@@ -76,6 +77,9 @@ def _replace_step(step: Step, steps: Mapping[str, Step]) -> Step:
         found: dict[Slot, Any] = {}
         if step.operator == pattern[0] and _match(list(pattern[1:]), step.args, steps, found):
             return Step(step.name, operator, tuple(found.get(arg, arg) for arg in args))
+    is_exact_gelu = step.operator == "gelu" and step.args[1] != "tanh"
+    if is_exact_gelu and (source := steps.get(step.args[0][1:])) and source.operator in NEW_RESULTS:
+        return Step(step.name, "gelu_into", step.args[:1])
     return step
 
 

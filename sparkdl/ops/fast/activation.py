@@ -22,10 +22,9 @@ from sparkdl.compiled.simd import (
 )
 from sparkdl.ops.activation import FUSED_ACTIVATIONS
 from sparkdl.ops.fast import elementary
-from sparkdl.ops.fast.elementary import HALF, ONE, ZERO
+from sparkdl.ops.fast.elementary import ONE, ZERO
 from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
-THREE = np.float32(3)
 RELU, RELU6, HARD_SWISH, SILU, SIGMOID = range(1, len(FUSED_ACTIVATIONS))
 
 
@@ -65,14 +64,14 @@ def hard_swish(x: Array) -> Any:
     """Compute y = x min(max(x / 6 + 1 / 2, 0), 1)."""
     if x.dtype != np.float32:
         return NotImplemented
-    return _run_elementwise(_compute_hard_swish, x)
+    return _run_elementwise(_activate, x, HARD_SWISH)
 
 
 def hard_swish_grad(x: Array, dy: Array) -> Any:
     """Compute the input gradient of hard swish."""
     if not x.dtype == dy.dtype == np.float32:
         return NotImplemented
-    return _run_elementwise(_compute_hard_swish_grad, x, dy)
+    return _run_elementwise(_backpropagate, x, dy, HARD_SWISH)
 
 
 def tanh_grad(y: Array, dy: Array) -> Any:
@@ -242,6 +241,13 @@ def _activate(x: Real1, activation: int, y: Real1) -> None:
     activate_span(get_pointer(x), x.size, activation, get_pointer(y))
 
 
+@float32_kernel
+def _backpropagate(x: Real1, dy: Real1, activation: int, dx: Real1) -> None:
+    for i in range(0, x.size, count_lanes(x)):
+        v, grad = load_vector(get_pointer(x) + i, x.size - i), load_vector(get_pointer(dy) + i, x.size - i)
+        store_vector(get_pointer(dx) + i, backpropagate_vector(v, grad, activation), x.size - i)
+
+
 @kernel
 def _compute_relu(x: Real1, y: Real1) -> None:
     zero = fill_vector(x, 0)
@@ -370,18 +376,3 @@ def _gate_rows_grad(x: Real2, dy: Real2, dx: Real2) -> None:
             dx[row, i] = dy[row, i] * dvalues[i] * values[i] * (ONE + gates[i] * (ONE - dvalues[i]))
         for i in range(half):
             dvalues[i] *= dy[row, i] * gates[i]
-
-
-@float32_kernel
-def _compute_hard_swish(x: Real1, y: Real1) -> None:
-    prefer_widest_vectors(x)
-    for i in range(x.size):
-        y[i] = x[i] * min(max(x[i] * HALF / THREE + HALF, ZERO), ONE)
-
-
-@float32_kernel
-def _compute_hard_swish_grad(x: Real1, dy: Real1, dx: Real1) -> None:
-    prefer_widest_vectors(x)
-    for i in range(x.size):
-        slope = x[i] / THREE + HALF if x[i] > -THREE else ZERO
-        dx[i] = dy[i] * (slope if x[i] < THREE else ONE)

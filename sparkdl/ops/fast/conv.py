@@ -21,20 +21,22 @@ SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one fi
 
 def unfold_windows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
     """Unfold the image region `seen` (n, h, w, C) into one matrix row per sliding window (im2row)."""
-    if groups > 1 or win.kernel == (1, 1) or not supports_dtypes(seen, buffer):
+    if win.kernel == (1, 1) or not supports_dtypes(seen, buffer):
         return NotImplemented
     (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.dilated_kernel_size
+    # Each group of channels becomes a batch of images.
+    grouped = seen.reshape(*seen.shape[:3], groups, seen.shape[3] // groups).transpose(3, 0, 1, 2, 4)
+    seen = np.ascontiguousarray(grouped).reshape(groups * len(seen), *grouped.shape[2:])
     n, height, width, c = seen.shape
     oh, ow = (height - eh) // sh + 1, (width - ew) // sw + 1
-    seen = np.ascontiguousarray(seen)
     if kw * c < SHORT_RUN:
         columns = buffer[: n * oh * ow * kh * kw * c].reshape(kh, kw, c, n, oh, ow)
         _unfold_windows_to_columns(seen, columns, sh, sw, dh, dw)
-        return columns.reshape(1, kh * kw * c, n * oh * ow).transpose(0, 2, 1)
+        return columns.reshape(kh * kw * c, groups, n // groups * oh * ow).transpose(1, 2, 0)
     rows = buffer[: n * oh * ow * kh * kw * c].reshape(n * oh * ow, kh * kw * c)
     run, taps = _measure_contiguous_ranges(win, c)
     _unfold_windows_to_rows(seen.reshape(n, height, width * c), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, rows)
-    return rows[None]
+    return rows.reshape(groups, len(rows) // groups, kh * kw * c)
 
 
 def fold_windows(rows: Array, shape: Shape, win: Window) -> Any:

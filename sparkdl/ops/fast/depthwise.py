@@ -27,6 +27,8 @@ AHEAD = 1024  # elements between the copied position and the prefetched one
 
 _HEIGHTS = (10, 5, 4, 3, 2, 1) if has_avx512() else (5, 4, 3, 2, 1)
 _sum_products = build_row_loop_intrinsic(_HEIGHTS, 1, whole=True, lanewise=True)
+# When unrolled, a higher tile would not fit the 16 registers of AVX2.
+_sum_3x3_products = build_row_loop_intrinsic(_HEIGHTS if has_avx512() else (3, 2, 1), 1, whole=True, lanewise=True)
 
 
 def depthwise_conv2d(
@@ -164,7 +166,7 @@ def _apply_filters(
                 addend = (get_pointer(bias), k, 0)
                 # With constant sizes, LLVM unrolls the loops and loads each pixel once for all of its products.
                 if is_dense and taps == 3 and count == 3:
-                    _sum_products(adjacent, weights, result, addend, (3, 3), out_width, c)
+                    _sum_3x3_products(adjacent, weights, result, addend, (3, 3), out_width, c)
                 elif is_dense and taps == 5:
                     _sum_products(adjacent, weights, result, addend, (count, 5), out_width, c)
                 elif is_dense and taps == 7:
@@ -203,4 +205,9 @@ def _add_filter_grad(x: Real4, dy: Real4, geometry: Index1, planes: Real4, sums:
                     steps = (column_dilation * lanes, stride * pitch, column_stride * lanes)
                     grads = (get_pointer(dy), (image * out_height + low) * out_width * c + k, out_width * c, c)
                     total = (get_pointer(sums), (i * kw * vectors + v) * lanes, vectors * lanes)
-                    _sum_products((get_pointer(planes), start, *steps), grads, total, total, (count, out_width), kw, c)
+                    if column_stride == column_dilation == 1:  # with constant steps, taps share their loads
+                        adjacent = (get_pointer(planes), start, lanes, stride * pitch, lanes)
+                        _sum_products(adjacent, grads, total, total, (count, out_width), kw, c)
+                    else:
+                        pixels = (get_pointer(planes), start, *steps)
+                        _sum_products(pixels, grads, total, total, (count, out_width), kw, c)

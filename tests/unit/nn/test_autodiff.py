@@ -59,6 +59,7 @@ FORMULAS = [  # x (N, 3, 4), W (4, 4)
     lambda x, W: np.stack(np.split(x, 2, axis=2), 1) * np.array_split(W, [1, 3], 1)[1][0],
     lambda x, W: np.concatenate(np.split(x * W[0], [3, 1], 2), 2),
     lambda x, W: (lambda a, b: (a + b) * W[0] + np.sin(a) * b + (a + a))(np.tanh(x), x @ W),
+    lambda x, W: np.roll(x, (1, -3), (1, 2)) * np.roll(W, 3)[0],
     lambda x, W: np.hstack([x[:, 0], np.column_stack([x[:, 1, 0], x[:, 2]])]) * np.vstack([W[0], W]).sum(),
     lambda x, W: np.moveaxis(x, 1, -1) * x.transpose(0, 2, 1) + np.expand_dims(W.T[0], 1).reshape(1, -1, 1).squeeze(0),
     lambda x, W: x[:, [0, 0, 2]] * W[np.array([1, 1, -1])] + x[..., ::-1] + W[x.argmax(-1), 0][..., None],

@@ -81,6 +81,7 @@ def add_branches(x, weight):
 
 FUSED = {
     "gelu": (Function(gelu), (7,)),
+    "gelu_into": (Function(lambda x, w: F.gelu(F.conv2d(x, w)) + x, (4, 4, 1, 1)), (4, 3, 2)),
     "scale_by_rms": (Function(normalize, (24,)), (3, 24)),
     "scale_by_rms of a matrix of weights": (Function(normalize, (3, 24)), (3, 24)),
     "rotate_halves": (Function(lambda x: rotate(x.transpose(1, 2))), (5, 3, 40)),
@@ -116,6 +117,7 @@ OTHERS = {
     "strided pointwise filters": (Function(lambda x, w: F.conv1d(x, w, stride=2, padding=1), (5, 3, 1)), (3, 6)),
     "squeeze and excitation": (Function(excite, (19, 1, 1)), (21, 22, 19)),
     "an unused part": (Function(lambda x: torch.mul(*x.permute(2, 0, 3, 1).unbind()[::2])), (2, 3, 4)),
+    "a GELU's input with another reader": (Function(lambda x, w: F.gelu(z := F.linear(x, w)) * z, (3, 4)), (4,)),
     "hard swish": (Function(lambda x: F.hardswish(4 * x)), (33,)),
 }
 

@@ -15,6 +15,7 @@ from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.inputs import Input, Inputs
+from sparkdl.nn.gradients import add_product_to_gradient
 from sparkdl.ops import depthwise
 from sparkdl.ops.activation import (
     FUSED_ACTIVATIONS,
@@ -47,6 +48,8 @@ LAYERS = {
     "depthwise": (nn.Conv2D(115, 3, groups=115), (5, 7, 115)),
     "depthwise-strided": (nn.Conv2D(40, 5, (2, 3), dilation=2, groups=40), (11, 13, 40)),
     "depthwise-tiny-image": (nn.Conv2D(115, 7, groups=115), (2, 3, 115)),
+    "groups": (nn.Conv2D(18, 3, 2, groups=3), (6, 5, 24)),
+    "narrow-groups": (nn.Conv2D(6, 3, dilation=2, groups=3), (6, 5, 6)),
     "rms-norm": (nn.RMSNorm(), (11, 37)),
     "depthwise-3x3": (nn.Conv2D(24, 3, groups=24), (11, 9, 24)),
     "depthwise-3x3-strided": (nn.Conv2D(40, 3, 2, groups=40), (8, 7, 40)),
@@ -286,3 +289,10 @@ def test_kernels_are_correct_when_compiled_for_avx2():
     command = [sys.executable, "-m", "pytest", "-q", "-m", "not long", __file__]
     env = os.environ | avx2 | {"PYTEST_ADDOPTS": ""}  # this run's options may need plugins that the other lacks
     subprocess.run(command, env=env, cwd=Path(__file__).parents[3], check=True)
+
+
+def test_a_long_and_narrow_weight_gradient_is_the_product():
+    x, dy = draw(4100, 50), draw(4100, 3, seed=1)
+    total = np.ones((50, 3), np.float32)
+    add_product_to_gradient(total, x.T, dy)
+    np.testing.assert_allclose(total, 1 + x.T.astype(np.float64) @ dy, atol=1e-3)
