@@ -43,10 +43,11 @@ def build_int8_tile_intrinsic(rows: int, strips: int) -> Callable[..., None]:
     The intrinsic is called as tile(a, b, c, d, e, count, is_vnni) and computes, for strip s and f < 16:
 
         Y[c0 + t ct + s cs + f] = (S[t, s, f] - zero[t] totals[s cs + f]) step[t] scale[s cs + f] + bias[s cs + f]
-        S[t, s, f] = sum_k A[a0 + ag (k // 16) + 16 t + k % 16] B[b0 + s bs + 64 (k // 4) + 4 f + k % 4], k < 16 count
+        S[t, s, f] = sum_k A[row[t0 + t] + ag[k // 16] + k % 16] B[b0 + s bs + 64 (k // 4) + 4 f + k % 4], k < 16 count
 
-    a = (A, a0, ag) holds unsigned bytes and b = (B, b0, bs, ahead) signed bytes, of which `count` cache lines from
-    `ahead` on are prefetched. c = (Y, c0, ct, cs) is the output. d = (step, zero, t0) holds the rows' quantization
+    a = (A, row, ag) holds unsigned bytes, and the offsets of their rows and groups. If ag is a number, the groups are
+    that far apart, and the rows of a tile 16. b = (B, b0, bs, ahead) holds signed bytes, of which `count` cache lines
+    from `ahead` on are prefetched. c = (Y, c0, ct, cs) is the output. d = (step, zero, t0) holds the rows' quantization
     parameters, starting at t0. e = (E, f0, stride) holds scale, totals and bias as three rows, starting at column f0.
     All arrays are 1-D. Only a process with `has_vnni` may set `is_vnni`.
     """
@@ -87,6 +88,7 @@ class _TileEmitter(VectorEmitter):
             self.ir.VectorType(self.ir.IntType(8 * size), self.register_bytes // size) for size in (1, 2, 4)
         )
         places = [(t, s, f) for t in range(rows) for s, f in self.parts]
+        self.short_sums: dict[Any, Any] = {}  # of the current group
         self.sums = {place: cgutils.alloca_once_value(builder, self.ints_of(None)) for place in places}
 
     def emit_tile(self, a: Any, b: Any, c: Any, d: Any, e: Any, num_groups: Any, is_vnni: Any) -> None:
@@ -98,11 +100,12 @@ class _TileEmitter(VectorEmitter):
         targets = {(t, s, f): advance(advance(advance(advance(pc, c0), t, ct), s, cs), f) for t, s, f in self.sums}
         for target in targets.values():
             self.prefetch(target, cache_level=2)
+        a[1] = advance(a[1], d[2])
         with self.builder.if_else(cgutils.as_bool_bit(self.builder, is_vnni)) as (vnni, portable):
             with vnni:
                 self._emit_loop(a, b, num_groups, self._add_with_vnni if self.instructions else self._add_products, 4)
-            with portable:
-                self._emit_loop(a, b, num_groups, self._add_products, GROUP)
+            with portable:  # 16 registers cannot hold the weights of a whole group
+                self._emit_loop(a, b, num_groups, self._add_products, GROUP if self.register_bytes == 64 else 4)
         self._dequantize(targets, d, e, cs)
 
     def _emit_loop(self, a: Any, b: Any, num_groups: Any, add_products: Callable[..., Any], terms: int) -> None:
@@ -110,11 +113,18 @@ class _TileEmitter(VectorEmitter):
         from numba.core import cgutils
 
         builder, advance = self.builder, self.advance_pointer
-        pa, a0, ag = a
+        pa, starts, ag = a
         pb, b0, bs, ahead = b
+        has_table = isinstance(ag.type, self.ir.PointerType)
+        rows = [
+            advance(pa, builder.load(advance(starts, t)))
+            if has_table
+            else advance(advance(pa, builder.load(starts)), GROUP * t)
+            for t in range(self.rows)
+        ]
         with cgutils.for_range(builder, num_groups) as group:
             self.prefetch(advance(advance(pb, ahead), group.index, BYTES), cache_level=2)
-            left = advance(advance(pa, a0), group.index, ag)
+            offset = builder.load(advance(ag, group.index)) if has_table else builder.mul(group.index, ag)
             right = advance(advance(pb, b0), group.index, GROUP * COLUMNS)
             for first in range(0, GROUP, terms):
                 fours = range(first, first + terms, 4)
@@ -122,11 +132,11 @@ class _TileEmitter(VectorEmitter):
                     (s, f): [self._emit_load(advance(right, s, bs), COLUMNS * k + 4 * f, self.ints_of) for k in fours]
                     for s, f in self.parts
                 }
-                for t in range(self.rows):
-                    inputs = [self.broadcast_scalar(self._emit_load(left, GROUP * t + k, self.int32)) for k in fours]
+                for t, row in enumerate(rows):
+                    left = advance(row, offset)
+                    inputs = [self.broadcast_scalar(self._emit_load(left, k, self.int32)) for k in fours]
                     for s, f in self.parts:
-                        total = self.sums[t, s, f]
-                        builder.store(add_products(builder.load(total), inputs, weights[s, f]), total)
+                        add_products((t, s, f), inputs, weights[s, f], first + terms == GROUP)
 
     def _dequantize(self, targets: dict[Any, Any], row_params: Any, column_params: Any, strip_stride: Any) -> None:
         """Dequantize the integer accumulators, add the bias and store the results."""
@@ -148,20 +158,29 @@ class _TileEmitter(VectorEmitter):
             output = builder.fsub(output, builder.fmul(zero, total))
             self.store_vector(target, builder.fadd(builder.fmul(output, builder.fmul(step, scale)), bias))
 
-    def _add_products(self, total: Any, inputs: list[Any], weights: list[Any]) -> Any:
-        """Emit IR that multiplies a group of int8 operands and adds the products to `total`."""
+    def _add_products(self, place: Any, inputs: list[Any], weights: list[Any], ends_group: bool) -> None:
+        """Emit IR that adds products of int8 operands in 16 bits, and a group's sum to the accumulator of `place`."""
         builder = self.builder
         pairs = [
             self._multiply_add_pairs(0, self.shorts_of, *(builder.bitcast(v, self.bytes_of) for v in operands))
             for operands in zip(inputs, weights, strict=True)
         ]
-        ones = self.ir.Constant(self.shorts_of, [1] * self.shorts_of.count)
-        return builder.add(total, self._multiply_add_pairs(1, self.ints_of, functools.reduce(builder.add, pairs), ones))
+        total = functools.reduce(builder.add, pairs + self.short_sums.pop(place, []))
+        if self.instructions and len(inputs) == 1:  # keeps LLVM from loading ahead, and then spilling registers
+            total = builder.asm(self.ir.FunctionType(total.type, [total.type]), "", "=x,0", [total], side_effect=True)
+        if ends_group:
+            ones = self.ir.Constant(self.shorts_of, [1] * self.shorts_of.count)
+            total = self._multiply_add_pairs(1, self.ints_of, total, ones)
+            builder.store(builder.add(builder.load(self.sums[place]), total), self.sums[place])
+        else:
+            self.short_sums[place] = [total]
 
-    def _add_with_vnni(self, total: Any, inputs: list[Any], weights: list[Any]) -> Any:
+    def _add_with_vnni(self, place: Any, inputs: list[Any], weights: list[Any], ends_group: bool) -> None:
         kind = self.ir.FunctionType(self.ints_of, [self.ints_of] * 3)
+        operands = [self.builder.load(self.sums[place]), *inputs, *weights]
         # The side effect keeps LLVM from moving the instruction out of its branch.
-        return self.builder.asm(kind, *VNNI_ASSEMBLY[self.register_bytes], [total, *inputs, *weights], side_effect=True)
+        total = self.builder.asm(kind, *VNNI_ASSEMBLY[self.register_bytes], operands, side_effect=True)
+        self.builder.store(total, self.sums[place])
 
     def _multiply_add_pairs(self, instruction_index: int, result_type: Any, a: Any, b: Any) -> Any:
         """Emit a[2i] b[2i] + a[2i + 1] b[2i + 1], as one instruction if available and as portable IR otherwise."""

@@ -227,6 +227,13 @@ def inline(function: F) -> F:
     return register_jitable(fastmath=FAST_MATH, error_model="numpy", forceinline=True, no_cfunc_wrapper=True)(function)
 
 
+def exact_inline(function: F) -> F:
+    """Define an `inline` function without fast-math."""
+    from numba.extending import register_jitable
+
+    return register_jitable(fastmath=False, error_model="numpy", forceinline=True, no_cfunc_wrapper=True)(function)
+
+
 def supports_dtypes(*arrays: Array) -> bool:
     """Check whether kernels support the dtypes of the given arrays.
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.compiled.emitter import VectorEmitter
+from sparkdl.compiled.emitter import BYTES, VectorEmitter
 from sparkdl.compiled.pairs import PairEmitter
 
 MIN_PREFETCHING_ROWS = 6  # lower tiles only handle leftover rows, so their code is kept small
@@ -45,14 +45,20 @@ def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise:
 
 
 def build_row_loop_intrinsic(
-    heights: tuple[int, ...], vectors: int, whole: bool = False, lanewise: bool = False, *, paired: bool = False
+    heights: tuple[int, ...],
+    vectors: int,
+    whole: bool = False,
+    lanewise: bool = False,
+    *,
+    paired: bool = False,
+    nbytes: int = BYTES,
 ) -> Callable[..., None]:
     """Build a numba intrinsic that computes a few columns of a matrix product for any number of rows.
 
     The intrinsic is called as multiply(a, b, c, d, (I, K), rows, width), optionally followed by a queue of addresses to
     prefetch. It covers the rows with register tiles of the given `heights`, in decreasing order, which must
     leave no row over. The other arguments are those of `build_tile_intrinsic`. With `paired`, each element of A and B
-    holds two bfloat16 terms.
+    holds two bfloat16 terms. `nbytes` is the size of a vector.
     """
     from numba.core import cgutils
 
@@ -78,7 +84,7 @@ def build_row_loop_intrinsic(
                 )
             done = stop
 
-    return _create_intrinsic(emit_row_loops, operands=4)
+    return _create_intrinsic(emit_row_loops, operands=4, nbytes=nbytes)
 
 
 def build_block_copy_intrinsic(turned: bool) -> Callable[..., None]:
@@ -119,7 +125,7 @@ def build_winograd_transform_intrinsic(matrix: Array) -> Callable[..., None]:
     )
 
 
-def _create_intrinsic(emit: Callable[..., None], operands: int) -> Callable[..., None]:
+def _create_intrinsic(emit: Callable[..., None], operands: int, nbytes: int = BYTES) -> Callable[..., None]:
     """Wrap an IR-emitting function as a numba intrinsic whose first `operands` arguments are (memory, integers...)."""
     from numba import types
     from numba.extending import intrinsic
@@ -127,7 +133,7 @@ def _create_intrinsic(emit: Callable[..., None], operands: int) -> Callable[...,
     def infer_types(typing_context: Any, *kinds: Any) -> Any:
         def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:
             values = [builder.extract_value(args[0], i) for i in range(len(kinds))]
-            emitter = VectorEmitter(context, builder, kinds[0][0].dtype)
+            emitter = VectorEmitter(context, builder, kinds[0][0].dtype, nbytes=nbytes)
             emit(emitter, *map(emitter.unpack_operand, kinds[:operands], values), *values[operands:])
             return context.get_dummy_value()
 
@@ -200,7 +206,7 @@ class _TileEmitter(VectorEmitter):
     ) -> None:
         from numba.core import cgutils
 
-        super().__init__(base.context, base.builder, base.dtype)
+        super().__init__(base.context, base.builder, base.dtype, nbytes=base.lanes * base.bytes)
         self.rows, self.vectors, self.whole, self.lanewise = rows, vectors, whole, lanewise
         self.add_product = PairEmitter(base).multiply_add_pairs if paired else self.multiply_add
         positions = itertools.product(range(rows), range(vectors))

@@ -350,8 +350,8 @@ class Layer(ABC):
         """
         return ()
 
-    def transpose_linear_weights(self, min_dim: int) -> tuple[Layer, Collection[str]]:
-        """Return an equal network for inference, and the matrices that it stores transposed, with the inputs first.
+    def transpose_linear_weights(self, p: Params, min_dim: int) -> tuple[Layer, Collection[str]]:
+        """Return an equal network for inference, and the weights that it stores with the outputs last.
 
         :meta private:
         """

@@ -31,8 +31,8 @@ from sparkdl.nn.layers.elementwise import Elementwise, Power
 from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.memory import require_memory
+from sparkdl.nn.preparation import Preparation
 from sparkdl.nn.step_plan import StepPlan
-from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.resources import available_memory
 
@@ -212,12 +212,18 @@ class Model:
         cost = self.net.estimate_cost(self.in_shape)
         return cost.moved - cost.parameters
 
-    def predict_raw(self, params: Array, x: Array) -> Array:
+    @cached_property
+    def _preparation(self) -> Preparation:
+        return Preparation(self.net, self.in_shape)
+
+    def predict_raw(self, params: Array, x: Array, *, prepare: bool = False) -> Array:
         """Run the network in evaluation mode.
 
         Args:
             params: The model's parameters as one flat vector of length `layout.size`.
             x: Inputs of shape (N, *in_shape).
+            prepare: Whether a convolutional or imported network folds BatchNorm, fuses activations and keeps a packed
+                copy of its weights, which speeds up this call and later ones. The copy is renewed if `params` change.
 
         Returns:
             The raw outputs (N, *out_shape), such as logits, in the dtype of `params`.
@@ -229,14 +235,15 @@ class Model:
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
         step = self.choose_inference_batch_size(params.dtype)
         starts = range(0, len(x), step)
-        reused = (params, *(self.constants or {}).values()) if len(starts) > 1 else ()
-        with self.use_arithmetic(), PackedWeights(*reused).reuse(), isolate_rows((self.constants or {}).values()):
+        weights = (params, *(self.constants or {}).values())
+        packed = PackedWeights(*(weights if len(starts) > 1 else ()))
+        with self.use_arithmetic(), packed.reuse(), self._preparation.use(p, weights, is_wanted=prepare) as net:
             if self.net.has_varying_outputs and len(x):
-                return concatenate_padded([self.net.forward(p, x[i : i + step], ctx)[0] for i in starts])
+                return concatenate_padded([net.forward(p, x[i : i + step], ctx)[0] for i in starts])
             z = np.empty((len(x), *self.out_shape), params.dtype)
             for start in starts:
                 rows = slice(start, start + step)
-                z[rows] = self.net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]
+                z[rows] = net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]
         return z
 
     def cast_input(self, x: Array, dtype: DTypeLike) -> Array:
@@ -264,7 +271,7 @@ class Model:
         Raises:
             ValueError: If x does not have the shape (N, *in_shape).
         """
-        return self.loss.to_predictions(self.predict_raw(params, x))
+        return self.loss.to_predictions(self.predict_raw(params, x, prepare=True))
 
     def accumulate_gradients(
         self,

@@ -223,9 +223,9 @@ def _choose_cheapest_algorithm(
         and problem.output_pixel_count > 0
     ):
         is_fused = compiled and c * f <= winograd.MAX_FUSED_WEIGHTS
-        work["winograd2"] = _estimate_winograd_cost(problem, 2, compiled, 1.0 if is_fused else product_cost)
+        work["winograd2"] = estimate_winograd_cost(problem, 2, compiled, 1.0 if is_fused else product_cost)
         if not strict:
-            work["winograd4"] = _estimate_winograd_cost(problem, 4, compiled)
+            work["winograd4"] = estimate_winograd_cost(problem, 4, compiled)
     pixels = math.prod(win.out_size((problem.x[1], problem.x[2])))
     if problem.groups == 1 and 0 < pixels <= MAX_UNPADDED_PIXELS and min(c, f) >= MIN_UNPADDED_CHANNELS:
         products = small_images.count_non_padding_kernel_reads((problem.x[1], problem.x[2]), win)
@@ -246,7 +246,7 @@ def _is_direct_efficient(problem: ConvProblem) -> bool:
     return direct.supports_convolution(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
 
 
-def _estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool, product_cost: float = 1.0) -> float:
+def estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool, product_cost: float = 1.0) -> float:
     """Estimate the cost of Winograd convolution per output pixel in multiply-adds, including transforms."""
     c, f, a = problem.x[3], problem.filters, tile_size + 2
     oh, ow = problem.win.out_size((problem.x[1], problem.x[2]))

@@ -7,7 +7,7 @@ arXiv:1712.05877). Integer sums are exact, so they are the same on every CPU.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -17,12 +17,14 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, get_int8_register_bytes
 from sparkdl.compiled.dispatch import are_kernels_enabled
+from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue
 from sparkdl.ops.matmul import matmul
+from sparkdl.ops.window import Window, view_sliding_windows
 
 STEPS = 126  # quantization steps between a row's minimum and maximum; rounding can make it 127
 LARGEST = 127
 LARGEST_SUM = 32767 // (STEPS + 1)  # limit for eight weights whose products share a 16-bit accumulator
-ROUNDING_MARGIN = 4  # rounding can add this much to a sum of eight weights
+ROUNDING_MARGIN = 4  # rounding can add this much to a sum of eight weights, and twice as much in filters
 
 
 @dataclass(frozen=True, eq=False)
@@ -36,12 +38,15 @@ class Int8Matrix:
         scale: Per-column scales (M,).
         totals: Column sums of w (M,).
         shape: The unpadded shape: (K, M), or that of the filters.
+        version: With 1, a convolution quantizes each window, and the network is not prepared for scoring, so that
+            stored models keep their predictions. With 2, a convolution quantizes each image.
     """
 
     strips: Array
     scale: Array
     totals: Array
     shape: Shape
+    version: int = field(default=1, kw_only=True)
 
     @classmethod
     def quantize(cls, W: Array) -> Self:
@@ -50,9 +55,15 @@ class Int8Matrix:
         W = W.reshape(math.prod(shape[:-1]), shape[-1])
         size = np.abs(W)
         bounds = _compute_accumulator_bounds(size)
-        scale = np.maximum(size.max(axis=0, initial=0) / LARGEST, bounds / (LARGEST_SUM - ROUNDING_MARGIN))
+        taps = math.prod(shape[:-2])
+        limit = LARGEST_SUM - ROUNDING_MARGIN * min(taps, 2)
+        scale = np.maximum(size.max(axis=0, initial=0) / LARGEST, bounds / limit)
         # In place, because the page faults of a new array cost more than its arithmetic.
         w = np.divide(W, np.where(scale > 0, scale, 1), out=size)
+        if taps > 1:
+            # Neighboring pixels are similar, so the errors cancel if each tap makes up for the previous one's.
+            sums = np.rint(w.reshape(taps, -1).cumsum(axis=0))
+            w = np.diff(sums, axis=0, prepend=sums[:1] * 0).clip(-LARGEST, LARGEST).reshape(w.shape)
         np.rint(w, out=w)
         squares = np.einsum("km,km->m", w, w)
         # Refit the scale to the rounded weights by least squares.
@@ -61,7 +72,7 @@ class Int8Matrix:
 
     @classmethod
     def from_quantized(cls, w: Array, scale: Array) -> Self:
-        """Build a matrix from int8 weights w (K, M) and their per-column scales (M,).
+        """Build a matrix from int8 weights w (K, M) and their `stored_scale`.
 
         Weights from older models are requantized if they would overflow the kernel's 16-bit accumulators.
         """
@@ -73,7 +84,12 @@ class Int8Matrix:
         interleaved = np.stack([padded[k::4] for k in range(4)], axis=2)  # NumPy transposes single bytes slowly
         strips = interleaved.reshape(-1, padded.shape[1] // COLUMNS, COLUMNS, 4).transpose(1, 0, 2, 3)
         totals = w.sum(axis=0, dtype=np.int64).astype(scale.dtype)
-        return cls(np.ascontiguousarray(strips).view(np.uint8), scale, totals, shape)
+        return cls(np.ascontiguousarray(strips).view(np.uint8), scale.ravel(), totals, shape, version=scale.ndim)
+
+    @property
+    def stored_scale(self) -> Array:
+        """The scales as files hold them, with the shape (M,) in version 1 and (1, M) in version 2."""
+        return self.scale if self.version == 1 else self.scale[None]
 
     @property
     def unpacked_weights(self) -> Array:
@@ -120,7 +136,9 @@ def apply_linear(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> 
 
 
 @dispatch_to("sparkdl.ops.fast.int8")
-def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Array | None = None) -> Array:
+def matmul_int8(
+    x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Array | None = None, epilogue: Epilogue = NO_EPILOGUE
+) -> Array:
     """Compute x @ W + bias (R, M) for x (R, K) and int8 weights W (K, M), quantizing x row by row.
 
     Each row becomes the integers q = rint(rate x) + zero in [0, 127], and
@@ -131,14 +149,28 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Arra
     `out` must be contiguous and have the dtype of x.
     """
     rate, zero, step = (each[:, None] for each in _compute_quantization_params(x))
-    with np.errstate(invalid="ignore"):
-        q = np.rint(x * rate) + zero
-        y = (q @ W.unpacked_weights.reshape(x.shape[1], W.shape[-1]).astype(x.dtype) - zero * W.totals) * (
-            step * W.scale
-        )
+    y = _multiply_rounded(x, rate, zero, step, W)
     out = np.empty(y.shape, x.dtype) if out is None else out
     out[...] = y if bias is None else y + bias
-    return out
+    return apply_epilogue(out, epilogue)
+
+
+@dispatch_to("sparkdl.ops.fast.int8")
+def convolve_int8_images(x: Array, W: Int8Matrix, win: Window, bias: Array | None, epilogue: Epilogue) -> Array:
+    """Convolve x (N, H, W, C) with int8 filters (kh, kw, C, F), quantizing each image like a row of `matmul_int8`."""
+    images = x.reshape(len(x), math.prod(x.shape[1:]))
+    rate, zero, step = (each[:, None, None, None] for each in _compute_quantization_params(images))
+    windows = view_sliding_windows(np.pad(x, ((0, 0), *win.pads, (0, 0))), win)
+    y = _multiply_rounded(windows.reshape(*windows.shape[:3], math.prod(W.shape[:3])), rate, zero, step, W)
+    return apply_epilogue(y if bias is None else y + bias, epilogue)
+
+
+def _multiply_rounded(x: Array, rate: Array, zero: Array, step: Array, W: Int8Matrix) -> Array:
+    w = W.unpacked_weights.reshape(x.shape[-1], W.shape[-1]).astype(x.dtype)
+    with np.errstate(invalid="ignore"):
+        q = np.rint(x * rate) + zero
+        y: Array = (q @ w - zero * W.totals) * (step * W.scale)
+    return y
 
 
 def _compute_quantization_params(x: Array) -> tuple[Array, Array, Array]:

@@ -1,4 +1,4 @@
-"""Reuse of the packed form of weights, which AMX would otherwise convert to bfloat16 in every product."""
+"""Reuse of the packed form of weights, such as the bfloat16 tiles of AMX, and the check that they are current."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
+
+MULTIPLIER = np.uint32(2654435761)  # Knuth's multiplicative hash
 
 
 class _ThreadState(threading.local):
@@ -50,6 +53,14 @@ def find_packed(b: Array, pack: Callable[[], Array]) -> Array | None:
     if key not in weights._packed:
         weights._packed[key] = pack()
     return weights._packed[key]
+
+
+@dispatch_to("sparkdl.ops.fast.checksum")
+def compute_checksum(values: Array) -> int:
+    """Return a weighted sum of the 32-bit words of an array. It changes with any one word, and if words are moved."""
+    words = values.ravel().view(np.uint32)
+    factors = np.arange(len(words), dtype=np.uint32) ** 2 * MULTIPLIER | 1
+    return int(np.multiply(words, factors, dtype=np.uint64).sum())
 
 
 def _find_owner(array: Array) -> Array:

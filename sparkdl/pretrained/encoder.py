@@ -26,10 +26,10 @@ from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
+from sparkdl.nn.preparation import Preparation
 from sparkdl.nn.transforms.fold import fuse_sublayers
 from sparkdl.nn.transforms.quantize import choose_matrix_types, quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.ops.int8_conv import isolate_rows
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained import heads
 from sparkdl.pretrained._chat_config import build_chat_format
@@ -134,6 +134,10 @@ class Encoder:
     def _packed_weights(self) -> PackedWeights:
         return PackedWeights(*self._require_weights().values())
 
+    @cached_property
+    def _preparation(self) -> Preparation:
+        return Preparation(self._network[0], self.in_shape)
+
     @property
     def is_quantized(self) -> bool:
         """Whether some of the weights are int8.
@@ -144,20 +148,21 @@ class Encoder:
 
     @cached_property
     def _network(self) -> tuple[nn.Layer, dict[str, Any]]:
-        """The network to run and its weights as a nested dict. A quantized encoder has its BatchNorm layers folded."""
+        """The network to run and its weights as a nested dict. int8 weights of version 1 need BatchNorm folded."""
         tree = dict[str, Any]()
         for name, value in self._require_weights().items():
             node, (*path, leaf) = tree, name.split("/")
             for part in path:
                 node = node.setdefault(part, {})
             node[leaf] = value
-        if not (self.is_quantized and isinstance(self.net, ImageEncoder)):
+        is_folded = any(isinstance(value, Int8Matrix) and value.version == 1 for value in self.weights.values())
+        if not (is_folded and isinstance(self.net, ImageEncoder)):
             return self.net, tree
         body, weights = fuse_sublayers(self.net.body, tree["body"])
         return replace(self.net, body=body), {"body": weights}
 
     def __getstate__(self) -> dict[str, Any]:
-        local = ("_packed_weights", "_network", "_exact")
+        local = ("_packed_weights", "_preparation", "_network", "_exact")
         return {name: value for name, value in vars(self).items() if name not in local}
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute
@@ -212,12 +217,12 @@ class Encoder:
         Returns:
             A float32 array (N, dim).
         """
-        net, tree = self._network
+        _, tree = self._network
         y, step = np.empty((len(x), self.dim), np.float32), min(self._rows_per_batch, COUNTED_ROWS)
         with (
             use_precision(self.precision, flushes=True),
             self._packed_weights.reuse(),
-            isolate_rows(self.weights.values()),
+            self._preparation.use(tree, self.weights.values()) as net,
         ):
             for start in range(0, len(x), step):
                 y[start : start + step] = net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
@@ -382,7 +387,7 @@ class Encoder:
         tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
         for name, value in self.weights.items():
             if isinstance(value, Int8Matrix):
-                tensors |= {f"weights/{name}": value.unpacked_weights, f"scales/{name}": value.scale}
+                tensors |= {f"weights/{name}": value.unpacked_weights, f"scales/{name}": value.stored_scale}
             else:
                 tensors[f"weights/{name}"] = value
         return tensors | {f"pooler/{name}": value for name, value in self.pooler.items()}

@@ -202,7 +202,7 @@ class LoadedModel:
         model = self.model
         one_row = replace(model.data, train_counts=(1,))
         x, _ = self.task.draw_examples(np.random.default_rng(0), model.model, one_row)
-        model.model.predict_raw(model.params, x if x.dtype.hasobject else x.astype(model.params.dtype))
+        model.model.predict_raw(model.params, x if x.dtype.hasobject else x.astype(model.params.dtype), prepare=True)
         try:
             self.predict(Query([dict.fromkeys(self.columns)], {}))
         except MissingDependencyError:  # every request would fail

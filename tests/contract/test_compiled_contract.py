@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,7 +12,11 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
+from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue, apply_epilogue, matmul_packed, pack_columns
 from sparkdl.ops.fast import matmul as products
+from sparkdl.ops.int8 import Int8Matrix, convolve_int8_images, matmul_int8
+from sparkdl.ops.packed_weights import compute_checksum
+from sparkdl.ops.window import Window
 from tests.catalogue import LAYERS, LOSSES, OPTIMIZERS, LayerCase, LossCase, OptimizerCase
 from tests.contract.shortcuts import assert_close
 from tests.support.case_groups import within
@@ -143,3 +148,50 @@ def test_losses_are_bitwise_independent_of_memory_alignment(case: LossCase) -> N
     (first_loss, _, first_dz), *others = (run_loss(case, "f4", 6, True, True, shift) for shift in (0, 1, 7))
     for loss, _, dz in others:
         assert (loss, dz.tobytes()) == (first_loss, first_dz.tobytes())
+
+
+def assert_matches_numpy(compute: Callable[[], Array], dtype: str) -> None:
+    with use_compiled_kernels(False):
+        expected = compute()
+    with use_compiled_kernels(True):
+        got = compute()
+    assert (got.dtype, got.shape) == (expected.dtype, expected.shape)
+    tolerance = TOLERANCE[dtype] * max(1, np.nanmax(np.abs(expected), initial=0))
+    np.testing.assert_allclose(got, expected, rtol=0, atol=tolerance)
+
+
+@within("activation", ACTIVATIONS)
+@within("shape", [(0, 5, 3), (1, 1, 1), (7, 20, 24), (53, 9, 83), (26, 1100, 144)])
+def test_products_with_epilogues_match_numpy(shape: tuple[int, int, int], activation: str | None) -> None:
+    rows, inner, cols = shape
+    rng = np.random.default_rng(14)
+    x, W, y = (rng.standard_normal(size, np.float32) for size in ((rows, inner), (inner, cols), (rows, cols)))
+    x[3:4, 0] = np.nan
+    scale, bias = rng.standard_normal((2, cols), np.float32)
+    panels = pack_columns(W, scale)
+    np.testing.assert_array_equal(np.hstack(list(panels))[:, :cols], W * scale)
+    for epilogue in (Epilogue(None, activation), Epilogue(y, activation)):
+        assert_matches_numpy(functools.partial(matmul_packed, x, panels, bias, epilogue), "f4")
+        assert_matches_numpy(functools.partial(matmul_int8, x, Int8Matrix.quantize(W), bias, epilogue=epilogue), "f4")
+        assert_matches_numpy(lambda epilogue=epilogue: apply_epilogue(2 * y, epilogue), "f4")
+
+
+@within("filters", (21, 48))
+@within("win", [Window((3, 3), pads=((1, 1), (1, 1))), Window((2, 3), (2, 1), (1, 2), ((0, 1), (2, 0)))])
+def test_int8_convolution_matches_numpy(win: Window, filters: int) -> None:
+    rng = np.random.default_rng(15)
+    x = rng.standard_normal((4, 7, 6, 32), np.float32) * np.float32([1, 1000, 0, np.nan])[:, None, None, None]
+    W = Int8Matrix.quantize(rng.standard_normal((*win.kernel, 32, filters), np.float32))
+    for images in (x[:0], x[:1], x):
+        residual = rng.standard_normal((len(images), *win.out_size((7, 6)), filters), np.float32)
+        convolve = functools.partial(convolve_int8_images, images, W, win, W.scale, Epilogue(residual, "relu"))
+        assert_matches_numpy(convolve, "f4")
+
+
+@within("size", (0, 5, 70_000))
+def test_checksum_matches_numpy(size: int) -> None:
+    values = np.random.default_rng(16).standard_normal(size, np.float32)
+    with use_compiled_kernels(False):
+        expected = compute_checksum(values)
+    with use_compiled_kernels(True):
+        assert compute_checksum(values) == expected

@@ -402,7 +402,7 @@ class Scorer:
         yield batch, True
 
     def _run_network(self, x: Array) -> Array:
-        return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
+        return _get_thread_pool().compute_model_outputs(self.model, self.params, x, prepare=True)
 
     def _compute_outputs(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
         """Return the raw outputs for the network inputs x. `rows` are the input rows that x was encoded from."""

@@ -117,7 +117,7 @@ def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches
     metrics = replace(metrics, rows=scorer.data.train_rows)
     sums = metrics.create_accumulator(first_row=scorer.data.get_shard_start_row(shard))
     for x, y, w in batches:
-        metrics.update(sums, scorer.model.predict_raw(scorer.params, x), y, w)
+        metrics.update(sums, scorer.model.predict_raw(scorer.params, x, prepare=True), y, w)
     return sums
 
 

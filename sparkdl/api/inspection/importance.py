@@ -157,13 +157,13 @@ def _sum_metrics_with_shuffled_features(
         x = x[: quota - seen]
         y = y[: quota - seen]
         w = None if w is None else w[: quota - seen]
-        metrics.update(acc[0], scorer.model.predict_raw(scorer.params, x), y, w)
+        metrics.update(acc[0], scorer.model.predict_raw(scorer.params, x, prepare=True), y, w)
         rng = np.random.default_rng((seed, shard, seen))
         for i, (at, _) in enumerate(itertools.product(columns, range(repeats))):
             shuffled = x.copy()
             shuffled[:, at] = x[rng.permutation(len(x))[:, None], at]
             refresh_statistics(scorer.data, shuffled)
-            metrics.update(acc[1 + i], scorer.model.predict_raw(scorer.params, shuffled), y, w)
+            metrics.update(acc[1 + i], scorer.model.predict_raw(scorer.params, shuffled, prepare=True), y, w)
         seen += len(x)
         if seen >= quota:
             break

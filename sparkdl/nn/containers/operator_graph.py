@@ -23,6 +23,7 @@ from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec
 from sparkdl.nn.operators import guards
 from sparkdl.nn.operators.buffers import HIGH, propose_buffer, read_buffer, store_buffer
 from sparkdl.nn.operators.guards import Branch
+from sparkdl.nn.operators.linear import build_conv2d
 from sparkdl.nn.operators.lookups import ROWS, Lookup, LookupTracer
 from sparkdl.nn.operators.packing import (
     count_columns,
@@ -45,6 +46,7 @@ from sparkdl.nn.operators.program import (
 from sparkdl.nn.operators.registry import Run
 
 UPDATE = "new:"  # a step named "new:x" computes the next value of the buffer x
+DENSE = {"linear": "dense", "conv2d": "dense_conv2d"}  # the operators for weights with the outputs last
 NORMALIZATIONS = ("batch_norm", "instance_norm")  # their arguments 3 and 5 are the running mean and the mode
 
 
@@ -151,23 +153,44 @@ class OperatorGraph(Layer):
     def list_product_weights(self, in_shape: Shape) -> Sequence[str]:
         return self._transposed_names
 
-    def transpose_linear_weights(self, min_dim: int) -> tuple[Layer, Collection[str]]:
-        names = {v.name for v in self.variables if v.role == "parameter" and len(v.shape) == 2}
-        names &= {v.name for v in self.variables if min(v.shape, default=0) >= min_dim}
+    def transpose_linear_weights(self, p: Params, min_dim: int) -> tuple[Layer, Collection[str]]:
+        shapes = {v.name: (*v.shape[2:], *v.shape[1::-1]) for v in self.variables if v.role == "parameter"}
+        names = {name for name, shape in shapes.items() if len(shape) == 2 and min(shape) >= min_dim}
+        names.update(self._list_filters_for_int8(p, shapes))
         weights = set[str]()
         for step in (*self.steps, *(step for branch in self.branches if not branch.train for step in branch.steps)):
-            is_linear = step.operator == "linear"
-            weights.update(iter_references(step.args[1:2] if is_linear else ()))
-            names.difference_update(iter_references(step.args[::2] if is_linear else step.args))
+            is_product = step.operator in DENSE
+            weights.update(iter_references(step.args[1:2] if is_product else ()))
+            names.difference_update(iter_references(step.args[:3:2] if is_product else step.args))
         names &= weights
         if not names:
             return self, ()
-        variables = [replace(v, shape=v.shape[::-1]) if v.name in names else v for v in self.variables]
-        changed = self.map_steps(
-            lambda steps: [replace(s, operator="dense") if names & {*iter_references(s.args)} else s for s in steps]
-        )
+
+        def convert(step: Step) -> Step:
+            is_converted = step.operator in DENSE and not names.isdisjoint(iter_references(step.args))
+            return replace(step, operator=DENSE[step.operator]) if is_converted else step
+
+        variables = [replace(v, shape=shapes[v.name]) if v.name in names else v for v in self.variables]
+        changed = self.map_steps(lambda steps: [convert(step) for step in steps])
         branches = [branch for branch in changed.branches if not branch.train]
         return replace(changed, variables=variables, training_steps=(), branches=branches), names
+
+    def _list_filters_for_int8(self, p: Params, shapes: Mapping[str, Shape]) -> list[str]:
+        """Name the filters that are faster in int8. Running the graph on zeros gives the sizes of their images."""
+        convolutions = [step for step in self.steps if step.operator == "conv2d" and step.args[1][1:] in shapes]
+        if not convolutions:
+            return []
+        sources = [step.args[0][1:] for step in convolutions]
+        run = Run(Ctx(rng=np.random.default_rng(0), keep=False), next(iter(p.values())).dtype)
+        values = self._bind_values(p, [np.zeros((2, *x.shape)) for x in self.inputs], run.dtype)
+        steps = [step for step in self.steps if step.operator != "assert_async"]
+        Interpreter(remove_unused_steps(steps, sources), sources).run(values, run)
+        names = []
+        for x, weight, _, *options in (step.args for step in convolutions):
+            channels, *size = values[x[1:]].shape[-3:]
+            if build_conv2d(shapes[weight[1:]], True, *options).gains_from_int8((*size, channels)):
+                names.append(weight[1:])
+        return names
 
     def map_steps(self, change: Callable[[Sequence[Step]], Sequence[Step]]) -> Self:
         """Return a graph in which `change` has been applied to the steps of each mode and branch."""
@@ -191,7 +214,8 @@ class OperatorGraph(Layer):
 
     @cached_property
     def _transposed_names(self) -> list[str]:
-        return sorted({name for s in self.steps if s.operator == "dense" for name in iter_references(s.args[1])})
+        products = (step for step in self.steps if step.operator in DENSE.values())
+        return sorted({name for step in products for name in iter_references(step.args[1])})
 
     def list_constant_names(self) -> list[str]:
         return [v.name for v in self.variables if v.role == "constant" and not v.data]
@@ -223,7 +247,7 @@ class OperatorGraph(Layer):
         state: dict[str, Array] = {}
         for variable in self.variables:
             value = variable.decode() if variable.data else read_buffer(variable, params, variable.dtype)
-            value = value.T if variable.name in self._transposed_names else value
+            value = np.moveaxis(value, (-1, -2), (0, 1)) if variable.name in self._transposed_names else value
             state |= {key: value.copy() for key in variable.keys}
         return state
 
@@ -302,12 +326,17 @@ class OperatorGraph(Layer):
         trained = [v.name for v in self.variables if v.role == "parameter"]
         return [] if used.isdisjoint(trained) else [name for name in trained if name not in used]
 
-    def _bind_values(self, p: Params, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
-        """Return the variables and the inputs by name, in the types that the steps expect."""
+    def _bind_variables(self, p: Params, dtype: np.dtype[Any]) -> dict[str, Any]:
+        """Return the variables by name, in the types that the steps expect."""
         values = self._constants | dict(p)
         stored = {v.name: stop_gradient(values[v.name]) for v in self._variables_to_convert}
         for variable in self._variables_to_convert:
             values[variable.name] = read_buffer(variable, stored, _resolve(variable.dtype, dtype))
+        return values
+
+    def _bind_values(self, p: Params, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
+        """Return the variables and the inputs by name, in the types that the steps expect."""
+        values = self._bind_variables(p, dtype)
         for argument, part in zip(self.inputs, inputs, strict=True):
             value = values[argument.name] = part.astype(_resolve(argument.dtype, dtype), copy=False)
             if value.dtype.kind != "f" and (is_wrong := value != stop_gradient(part)).any():

@@ -72,6 +72,20 @@ def _dense(x: Array, W: Any, bias: Array | None) -> Array:
     return y if bias is None else y + bias
 
 
+@registry.register()
+def _dense_conv2d(
+    x: Array, W: Any, bias: Array | None, stride: Any, padding: Any, dilation: Any, groups: int, *, run: registry.Run
+) -> Any:
+    """Convolve with float or int8 filters W (kh, kw, C, F), in inference only."""
+    return _convolve(build_conv2d(W.shape, bias is not None, stride, padding, dilation, groups), x, W, bias, run)
+
+
+def build_conv2d(shape: Shape, has_bias: bool, stride: Any, padding: Any, dilation: Any, groups: int) -> Any:
+    """Return the layer for filters (kh, kw, C, F) and the options of PyTorch's convolution."""
+    window = {"kernel": shape[:2], "stride": stride, "padding": padding, "dilation": dilation}
+    return _build_convolution(Conv2D, 2, shape[3], groups, has_bias, **window)
+
+
 def _multiply_rows(x: Any, weight: Any, bias: Any, *, is_transposed: bool = True, order: Order = None) -> Any:
     """Compute x W + b with the kernels of `Dense`, for an x whose axes in `order` are (..., D).
 
@@ -243,7 +257,7 @@ def _convolve(layer: Layer, x: Any, W: Any, bias: Any, run: registry.Run) -> Any
     p = {"W": W}
     if bias is not None:
         p["b"] = bias
-    if x.ndim < W.ndim:
+    if x.ndim < len(W.shape):
         return registry.apply_channels_last(layer, p, x[None], run.ctx)[0]
     return registry.apply_channels_last(layer, p, x, run.ctx)
 

@@ -17,6 +17,7 @@ from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.model import Model
+from sparkdl.nn.preparation import has_fusable_products
 from sparkdl.nn.transforms.fold import fuse_for_inference
 from sparkdl.nn.transforms.transfer import freeze_at_values, pack_parameters
 from sparkdl.ops.hadamard import RotatedInt8Matrix
@@ -38,11 +39,12 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
 
 
 def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array]:
-    """Store the matrices of an imported network with their inputs first, as the int8 product needs them."""
-    net, names = model.net.transpose_linear_weights(MIN_DIM)
+    """Store the weights of an imported network with their outputs last, as the int8 product needs them."""
+    net, names = model.net.transpose_linear_weights(model.layout.view_by_layer(params), MIN_DIM)
     if not names:
         return model, params
-    weights = {name: view.T if name in names else view for name, view in model.layout.view_by_name(params).items()}
+    weights = model.layout.view_by_name(params)
+    weights |= {name: np.moveaxis(weights[name], (0, 1), (-1, -2)) for name in names}
     model = replace(model, net=net)
     return model, pack_parameters(model, weights, params.dtype)
 
@@ -51,7 +53,8 @@ def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) 
     """Quantize a network's large matrices and filters to int8, and return them by parameter name."""
     types = choose_matrix_types(net, in_shape)
     names = (name for name in _find_quantizable_weights(net, in_shape) if name in weights)
-    return {name: types.get(name, Int8Matrix).quantize(weights[name]) for name in names}
+    version = 2 if has_fusable_products(net, in_shape) else 1
+    return {name: replace(types.get(name, Int8Matrix).quantize(weights[name]), version=version) for name in names}
 
 
 def choose_matrix_types(net: Layer, in_shape: Shape) -> dict[str, type[Int8Matrix]]:
@@ -85,7 +88,7 @@ def export_int8_tensors(model: Model) -> dict[str, Array]:
     """
     matrices = dict(model.layout.constants)
     integers = {name: value.unpacked_weights for name, value in matrices.items()}
-    return integers | {name + SCALE_SUFFIX: value.scale for name, value in matrices.items()}
+    return integers | {name + SCALE_SUFFIX: value.stored_scale for name, value in matrices.items()}
 
 
 def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Int8Matrix]]:
@@ -94,7 +97,8 @@ def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], 
     matrices = {}
     for name, w in integers.items():
         scale = tensors.get(name + SCALE_SUFFIX)
-        if w.ndim not in (2, 4) or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[-1:]:
+        shapes = (w.shape[-1:], (1, *w.shape[-1:]))
+        if w.ndim not in (2, 4) or scale is None or scale.dtype.kind != "f" or scale.shape not in shapes:
             raise InvalidValueError(
                 f"the saved weight matrix {name} is int8 and lacks a scale for each of its columns. Quantize the "
                 "original model and save it again"
@@ -118,5 +122,5 @@ def _find_quantizable_weights(layer: Layer, in_shape: Shape, path: str = "") -> 
         yield path + "W"
     specs = layer.declare_params(in_shape)
     for name in PRODUCTS.get(type(layer)) or layer.list_product_weights(in_shape):
-        if min(specs[name].shape) >= MIN_DIM:
+        if min(specs[name].shape[-2:]) >= MIN_DIM:
             yield path + name

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.compiled import Byte2, Real, Real2, inline, kernel_without_fastmath, supports_dtypes
+from sparkdl._typing import Array, Shape
+from sparkdl.compiled import Byte2, Index1, Real1, Real2, Real4, inline, kernel_without_fastmath, supports_dtypes
 from sparkdl.compiled.blas import get_blas_substitutes, get_product_helpers, run_in_parts
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic, get_int8_register_bytes, has_vnni
 from sparkdl.compiled.emitter import BYTES
+from sparkdl.compiled.kernels import exact_inline
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -26,13 +28,17 @@ from sparkdl.compiled.simd import (
     store_vector_as_bytes,
     sum_of_elements,
 )
+from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue
+from sparkdl.ops.fast.epilogue import finish_block, supports_epilogue, unpack_epilogue
 from sparkdl.ops.int8 import STEPS, Int8Matrix
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
+from sparkdl.ops.window import Pair, Window
 
 log = logging.getLogger(__name__)
 
 MAX_TERMS = 1 << 17  # this many products of 127 * 127 still fit a 32-bit accumulator
 ROWS = 144  # input rows per block, sized for the L2 cache
+FEW_ROWS, SMALL_WEIGHTS = 24, 1 << 17  # if the weights stay in the L2 cache, the outputs can stay in the L1 cache
 MIN_SHARED_WORK = 16_000_000  # multiply-adds per thread; about 0.2 ms, which repays waking the thread
 # Accumulators and operands must fit 32 or 16 registers.
 TILE_ROWS, TILE_STRIPS = (8, 2) if get_int8_register_bytes() == 64 else (3, 1)
@@ -41,14 +47,29 @@ _row_tile = build_int8_tile_intrinsic(1, TILE_STRIPS)
 _full_tile = build_int8_tile_intrinsic(TILE_ROWS, TILE_STRIPS)
 
 
-def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Array | None = None) -> Any:
+def matmul_int8(
+    x: Array, W: Int8Matrix, bias: Array | None = None, *, out: Array | None = None, epilogue: Epilogue = NO_EPILOGUE
+) -> Any:
     """Compute x @ W + bias (R, M) for x (R, K) and int8 weights W (K, M), quantizing x row by row."""
-    if not (get_int8_register_bytes() and supports_dtypes(x, W.scale) and x.shape[1] < MAX_TERMS):
+    if not _is_supported(x, W, epilogue):
         return NotImplemented
     if out is not None and W.shape[-1] % COLUMNS:
-        out[...] = matmul_int8(x, W, bias)
+        out[...] = matmul_int8(x, W, bias, epilogue=epilogue)
         return out
-    return _multiply(np.ascontiguousarray(x), W, bias, out, uses_vnni())
+    return _multiply(np.ascontiguousarray(x), W, bias, out, epilogue, None, uses_vnni())
+
+
+def convolve_int8_images(x: Array, W: Int8Matrix, win: Window, bias: Array | None, epilogue: Epilogue) -> Any:
+    """Convolve x (N, H, W, C) with int8 filters. The tiles read their windows in place from the quantized images."""
+    if not _is_supported(x, W, epilogue) or x.shape[3] % GROUP or not x.size:
+        return NotImplemented
+    y = _multiply(np.ascontiguousarray(x), W, bias, None, epilogue, win, uses_vnni())
+    return y.reshape(len(x), *win.out_size((x.shape[1], x.shape[2])), y.shape[1])
+
+
+def _is_supported(x: Array, W: Int8Matrix, epilogue: Epilogue) -> bool:
+    has_kernel = get_int8_register_bytes() > 0 and supports_dtypes(x, W.scale) and supports_epilogue(x, epilogue)
+    return has_kernel and math.prod(W.shape[:-1]) < MAX_TERMS
 
 
 @functools.cache
@@ -59,36 +80,64 @@ def uses_vnni() -> bool:
     rng = np.random.default_rng(0)
     x = rng.standard_normal((2 * TILE_ROWS + 1, 5 * GROUP), np.float32)
     W = Int8Matrix.quantize(rng.standard_normal((5 * GROUP, 3 * COLUMNS), np.float32) ** 3)
-    is_exact = np.array_equal(_multiply(x, W, None, None, True), _multiply(x, W, None, None, False))
+    is_exact = np.array_equal(*(_multiply(x, W, None, None, NO_EPILOGUE, None, is_vnni) for is_vnni in (True, False)))
     if not is_exact:
         log.warning("VNNI gave wrong int8 products on this host, so the slower portable kernel is used.")
     return is_exact
 
 
-def _multiply(x: Array, W: Int8Matrix, bias: Array | None, out: Array | None, is_vnni: bool) -> Array:
-    """Compute x @ W + bias in int8. Threads divide a large product by rows, or by columns if there are few rows."""
+def _multiply(
+    x: Array, W: Int8Matrix, bias: Array | None, out: Array | None, epilogue: Epilogue, win: Window | None,
+    is_vnni: bool,
+) -> Array:  # fmt: skip
+    """Multiply the rows of x, or its windows, by W. Threads divide the rows, or the columns if there are few rows."""
     columns, strips = W.shape[-1], W.strips.reshape(len(W.strips), -1)
-    y = allocate_aligned((len(x), len(strips) * COLUMNS), x.dtype) if out is None else out
+    q, starts, taps, row_params = (None, x, None, None) if win is None else _quantize_windows(x, win)
+    y = allocate_aligned((len(starts), len(strips) * COLUMNS), x.dtype) if out is None else out
+    is_padded = y.shape[1] != columns
+    residual, activation = unpack_epilogue(y, NO_EPILOGUE if is_padded else epilogue)
     column_params = np.zeros((3, y.shape[1]), x.dtype)
     column_params[:2, :columns] = W.scale, W.totals
     if bias is not None:
         column_params[2, :columns] = bias
 
     def multiply_block(rows: slice, first: int, last: int) -> None:
-        q = get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8)
-        scratch = q, np.zeros((3, ROWS), x.dtype)
-        steps = x.dtype.type(STEPS)
-        _quantize_and_multiply(x[rows], steps, strips, first, last, column_params, y[rows], *scratch, int(is_vnni))
+        shared = y[rows], residual[rows], activation, strips, first, last, column_params, int(is_vnni)
+        if win is None:
+            scratch = get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8)
+            _quantize_and_multiply(*shared, x[rows], scratch, np.zeros((3, ROWS), x.dtype), np.empty(ROWS, np.int64))
+        else:
+            _multiply_windows(*shared, q, starts[rows], taps, row_params[0, rows], row_params[1, rows])
 
-    threads = x.size * columns // MIN_SHARED_WORK
+    threads = len(y) * W.size // MIN_SHARED_WORK
     helpers = threads > 1 and (get_product_helpers() or get_blas_substitutes())
     if not helpers:
         multiply_block(slice(None), 0, len(strips))
-    elif len(x) >= ROWS:
-        run_in_parts(lambda i, j: multiply_block(slice(i, j), 0, len(strips)), len(x), TILE_ROWS, helpers, threads)
+    elif len(y) >= ROWS:
+        run_in_parts(lambda i, j: multiply_block(slice(i, j), 0, len(strips)), len(y), TILE_ROWS, helpers, threads)
     else:
         run_in_parts(functools.partial(multiply_block, slice(None)), len(strips), TILE_STRIPS, helpers, threads)
-    return y if y.shape[1] == columns else y[:, :columns].copy()
+    return apply_epilogue(y[:, :columns].copy(), epilogue) if is_padded else y
+
+
+def _quantize_windows(x: Array, win: Window) -> tuple[Any, Array, Any, Any]:
+    """Return the padded images as bytes, the offsets of the windows and of their groups, and each window's scale."""
+    n, height, width, c = x.shape
+    (top, bottom), (left, right) = win.pads
+    q = get_scratch_buffer("int8_images", (n, top + height + bottom, (left + width + right) * c), np.uint8)
+    params = np.empty((3, n), x.dtype)
+    _quantize_images(x, top, left, q.reshape(n, -1), q.shape[2], params)
+    starts, taps = _locate_windows(q.shape, c, win, win.out_size((height, width)))
+    return q.reshape(n, -1), starts, taps, np.repeat(params[:2], len(starts) // n, axis=1)
+
+
+@functools.lru_cache(maxsize=256)
+def _locate_windows(shape: Shape, c: int, win: Window, out_size: Pair) -> tuple[Array, Array]:
+    """Return the offsets of all windows in padded images (N, H, W C), and those of a window's groups of channels."""
+    n, height, line = shape
+    starts = np.dot((height * line, win.stride[0] * line, win.stride[1] * c), np.indices((n, *out_size)).reshape(3, -1))
+    groups = np.indices((*win.kernel, c // GROUP)).reshape(3, -1)
+    return starts, np.dot((win.dilation[0] * line, win.dilation[1] * c, GROUP), groups)
 
 
 @inline
@@ -103,57 +152,93 @@ def _find_row_range(row: Any, length: int) -> Any:
     return max_of_elements(above) + sum_of_elements(invalid), max_of_elements(zero - below)
 
 
+@exact_inline
+def _measure_row(row: Any, length: int, params: Any, t: int) -> None:
+    """Write the step, the zero point and the inverse step of a row to column t of `params`."""
+    above, below = _find_row_range(row, length)
+    span = above + below
+    steps = params.dtype.type(STEPS)
+    params[0, t] = span / steps if span < np.inf else np.nan
+    params[2, t] = steps / span if 0 < span < np.inf else 0
+    if params[2, t] == np.inf:
+        params[2, t] = 0
+    params[1, t] = np.rint(below * params[2, t])
+
+
 @kernel_without_fastmath  # a rounding difference could change a quantized input by a whole step
+def _quantize_images(x: Real4, top: int, left: int, q: Byte2, line: int, params: Real2) -> None:
+    n, height, width, c = x.shape
+    for image in range(n):
+        _measure_row(get_pointer(x) + image * height * width * c, height * width * c, params, image)
+        factor, offset = fill_vector(x, params[2, image]), fill_vector(x, params[1, image])
+        q[image] = params[1, image]
+        for h in range(height):
+            row = get_pointer(x) + (image * height + h) * width * c
+            into = get_pointer(q) + (image * q.shape[1] + (top + h) * line + left * c)
+            for k in range(0, width * c, count_lanes(x)):
+                store_vector_as_bytes(round_vector(load_vector(row + k) * factor) + offset, into + k, GROUP)
+
+
+@kernel_without_fastmath
+def _multiply_windows(
+    y: Real2, residual: Real2, activation: int, strips: Byte2, first: int, last: int, column_params: Real2,
+    is_vnni: int, q: Byte2, starts: Index1, taps: Index1, step: Real1, zero: Real1,
+) -> None:  # fmt: skip
+    """Compute the columns of y that belong to the strips `first` to `last`."""
+    for start in range(0, len(y), ROWS):
+        rows = slice(start, start + ROWS)
+        left = (q.reshape(-1), starts[rows], taps)
+        _multiply_rows(y, start, left, step[rows], zero[rows], strips, first, last, column_params, is_vnni)
+        finish_block(y, residual, activation, start, len(left[1]), first * COLUMNS, (last - first) * COLUMNS)
+
+
+@kernel_without_fastmath
 def _quantize_and_multiply(
-    x: Real2, quantization_steps: Real, weight_strips: Byte2, first_strip: int, last_strip: int, column_params: Real2,
-    y: Real2, x_quantized: Byte2, row_params: Real2, is_vnni: int,
+    y: Real2, residual: Real2, activation: int, strips: Byte2, first: int, last: int, column_params: Real2,
+    is_vnni: int, x: Real2, q: Byte2, row_params: Real2, starts: Index1,
 ) -> None:  # fmt: skip
     """Compute the columns of y that belong to a range of strips. The rows of a tile are interleaved in groups."""
     terms = x.shape[1]
-    rows, columns = y.shape
-    size, strip = x_quantized.shape[1], weight_strips.shape[1]
-    groups = size // GROUP
-    flat_q = x_quantized.reshape(-1)
-    flat_w = weight_strips.reshape(-1)
-    flat_y = y.reshape(-1)
-    flat_params = column_params.reshape(-1)
-    step, zero, rate = row_params
-    for start in range(0, rows, ROWS):
-        count = min(ROWS, rows - start)
-        for first in range(0, count, TILE_ROWS):
+    height = ROWS if strips.size > SMALL_WEIGHTS else FEW_ROWS
+    for t in range(height):
+        starts[t] = t // TILE_ROWS * TILE_ROWS * q.shape[1] + t % TILE_ROWS * GROUP
+    for start in range(0, len(y), height):
+        count = min(height, len(y) - start)
+        for tile in range(0, count, TILE_ROWS):
             # With separate loops, the processor overlaps the divisions of several rows.
-            for t in range(first, min(first + TILE_ROWS, count)):
-                above, below = _find_row_range(get_pointer(x) + (start + t) * terms, terms)
-                span = above + below
-                rate[t] = quantization_steps / span if 0 < span < np.inf else 0
-                if rate[t] == np.inf:
-                    rate[t] = 0
-                step[t] = span / quantization_steps if span < np.inf else np.nan
-                zero[t] = np.rint(below * rate[t])
-            for t in range(first, min(first + TILE_ROWS, count)):
+            for t in range(tile, min(tile + TILE_ROWS, count)):
+                _measure_row(get_pointer(x) + (start + t) * terms, terms, row_params, t)
+            for t in range(tile, min(tile + TILE_ROWS, count)):
                 row = get_pointer(x) + (start + t) * terms
-                into = get_pointer(flat_q) + _locate_row(t, size)
-                factor, offset = fill_vector(x, rate[t]), fill_vector(x, zero[t])
+                into = get_pointer(q) + starts[t]
+                factor, offset = fill_vector(x, row_params[2, t]), fill_vector(x, row_params[1, t])
                 for k in range(0, terms, count_lanes(x)):
                     prefetch(row + (k + TILE_ROWS * terms))
-                    q = round_vector(load_vector(row + k, terms - k) * factor) + offset
-                    store_vector_as_bytes(q, into + (k // GROUP * GROUP * TILE_ROWS + k % GROUP), GROUP)
-        for s in range(first_strip, last_strip, TILE_STRIPS):
-            apart = int(s + 1 < last_strip)  # a last single strip is computed twice
-            t, params = 0, (flat_params, s * COLUMNS, columns)
-            while t < count:
-                left = (flat_q, _locate_row(t, size), TILE_ROWS * GROUP)
-                right = (flat_w, s * strip, apart * strip, (s + TILE_STRIPS) * strip + t // TILE_ROWS * groups * BYTES)
-                out = (flat_y, (start + t) * columns + s * COLUMNS, columns, apart * COLUMNS)
-                if count - t >= TILE_ROWS:
-                    _full_tile(left, right, out, (step, zero, t), params, groups, is_vnni)
-                    t += TILE_ROWS
-                else:
-                    _row_tile(left, right, out, (step, zero, t), params, groups, is_vnni)
-                    t += 1
+                    values = round_vector(load_vector(row + k, terms - k) * factor) + offset
+                    store_vector_as_bytes(values, into + (k // GROUP * GROUP * TILE_ROWS + k % GROUP), GROUP)
+        left = (q.reshape(-1), starts[:count], TILE_ROWS * GROUP)
+        _multiply_rows(y, start, left, row_params[0], row_params[1], strips, first, last, column_params, is_vnni)
+        finish_block(y, residual, activation, start, count, first * COLUMNS, (last - first) * COLUMNS)
 
 
-@inline
-def _locate_row(t: int, size: int) -> int:
-    """Return the offset of the first group of row t among the quantized rows of `size` bytes."""
-    return t // TILE_ROWS * TILE_ROWS * size + t % TILE_ROWS * GROUP
+@exact_inline
+def _multiply_rows(
+    y: Any, start: int, left: Any, step: Any, zero: Any, strips: Any, first: int, last: int, column_params: Any,
+    is_vnni: int,
+) -> None:  # fmt: skip
+    """Compute a block of y from the row `start` on. See `build_int8_tile_intrinsic` for the operand `left`."""
+    count, columns, strip = len(left[1]), y.shape[1], strips.shape[1]
+    groups = strip // (GROUP * COLUMNS)
+    for s in range(first, last, TILE_STRIPS):
+        apart = int(s + 1 < last)  # a last single strip is computed twice
+        t, params = 0, (get_pointer(column_params), s * COLUMNS, columns)
+        while t < count:
+            ahead = (s + TILE_STRIPS) * strip + t // TILE_ROWS * groups * BYTES
+            right = (get_pointer(strips), s * strip, apart * strip, ahead)
+            out = (get_pointer(y), (start + t) * columns + s * COLUMNS, columns, apart * COLUMNS)
+            if count - t >= TILE_ROWS:
+                _full_tile(left, right, out, (step, zero, t), params, groups, is_vnni)
+                t += TILE_ROWS
+            else:
+                _row_tile(left, right, out, (step, zero, t), params, groups, is_vnni)
+                t += 1

@@ -45,6 +45,7 @@ def queue_prefetches(queue: Any, start: Any, stride: int, rows: int, length: int
 _multiply_wide = build_row_loop_intrinsic((TILE_ROWS, 4, 2, 1), TILE_VECTORS, whole=True)
 _multiply_two_vectors = build_row_loop_intrinsic((8, TILE_ROWS, 4, 2, 1), 2, whole=True)  # AVX-512 only
 _multiply_masked = build_row_loop_intrinsic((8, TILE_ROWS, 4, 2, 1) if AVX512 else (4, 2, 1), 1)
+_multiply_half = build_row_loop_intrinsic((8, 4, 1), 1, whole=True, nbytes=BYTES // 2)  # where masks are slow
 _multiply_tall = build_row_loop_intrinsic((16,), 1, whole=True)  # AVX-512 only
 _multiply_lanewise = build_row_loop_intrinsic((4, 3, 2, 1), 1, lanewise=True)
 
@@ -98,6 +99,9 @@ def multiply_in_tiles(
         elif AVX512 and cols - f >= 2 * lanes:
             _multiply_two_vectors(left, right, out, addend, size, rows, cols - f, entries)
             f += 2 * lanes
+        elif not AVX512 and cols - f >= lanes // 2:
+            _multiply_half(left, right, out, addend, size, rows, lanes // 2, entries)
+            f += lanes // 2
         else:
             # One vector needs a load for every multiply-add. With a constant row stride, both are one instruction.
             tall = AVX512 and cols - f >= lanes and rows % 16 == 0

@@ -98,14 +98,14 @@ class MinibatchThreadPool:
             model, params, grads, first, x, ctx, lambda z: (objective or model.loss)(z, y, w)
         ).run(self._pool)
 
-    def compute_model_outputs(self, model: Model, params: Array, x: Array) -> Array:
-        """Compute the network's outputs for x in inference mode, with the rows split across threads."""
+    def compute_model_outputs(self, model: Model, params: Array, x: Array, *, prepare: bool = False) -> Array:
+        """Compute `model.predict_raw` for x, with the rows split across threads."""
+        predict = functools.partial(model.predict_raw, params, prepare=prepare)
         count = self._count_useful_threads(model, len(x), cost_in_forward_passes=1)
         if self._pool is None or count == 1:
             with self.share_products():
-                return model.predict_raw(params, x)
+                return predict(x)
         own, *others = (x[rows] for rows in _split_evenly(len(x), count))
-        predict = functools.partial(model.predict_raw, params)
         with single_threaded_blas():  # only for this batch, because scoring never closes its pool
             futures = [self._pool.submit(_call_with_errstate, np.geterr(), predict, part) for part in others]
             return np.concatenate([predict(own), *(future.result() for future in futures)])

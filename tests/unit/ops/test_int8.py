@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -172,12 +173,20 @@ def test_vnni_is_used_only_if_it_is_exact(error: int, monkeypatch: pytest.Monkey
     ],
     ids=str,
 )
-@pytest.mark.parametrize("filters", [32, 21])
-def test_convolution_is_close_to_float_and_treats_images_separately(win: Window, filters: int) -> None:
-    x, W, bias = drawn(3, 7, 6, 20), drawn(*win.kernel, 20, filters), drawn(filters)
+@pytest.mark.parametrize(("channels", "filters", "version"), [(20, 32, 1), (20, 21, 1), (16, 32, 2)])
+def test_convolution_is_close_to_float_and_treats_images_separately(
+    win: Window, channels: int, filters: int, version: int
+) -> None:
+    x, W, bias = drawn(3, 7, 6, channels), drawn(*win.kernel, channels, filters), drawn(filters)
     x[2] *= 1000
-    matrix = Int8Matrix.quantize(W)
+    matrix = replace(Int8Matrix.quantize(W), version=version)
     got, expected = conv2d_int8(x, matrix, win, bias), conv2d(x, W, win, b=bias)
     assert ((got - expected).std(axis=(1, 2, 3)) < 0.05 * expected.std(axis=(1, 2, 3))).all()
     np.testing.assert_array_equal(conv2d_int8(x[1:2], matrix, win, bias), got[1:2])
     assert conv2d_int8(x[:0], matrix, win, None).shape == (0, *got.shape[1:])
+
+
+def test_rounding_errors_of_a_filters_taps_cancel() -> None:
+    W = drawn(3, 3, 16, 8)
+    w = Int8Matrix.quantize(W - W.mean(axis=(0, 1))).unpacked_weights
+    np.testing.assert_array_equal(w.sum(axis=(0, 1)), 0)

@@ -1,0 +1,250 @@
+"""Steps for scoring, in which a convolution or a linear map absorbs the element-wise steps that follow it.
+
+These steps hold arrays and functions, so they are never stored.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.nn.containers.fusion import _ActivatedBatchNorm, _GELUInPlace, _ReLUInPlace
+from sparkdl.nn.layer import Ctx, Layer, Params
+from sparkdl.nn.layers.activation import GELU, ReLU, Sigmoid, SiLU
+from sparkdl.nn.layers.conv import Conv2D
+from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.elementwise import Clip, HardSwish
+from sparkdl.nn.layers.normalization import BatchNorm
+from sparkdl.nn.operators.linear import build_conv2d
+from sparkdl.nn.operators.program import REFERENCE, Step, iter_references
+from sparkdl.nn.operators.registry import Run, register
+from sparkdl.ops.activation import FUSED_ACTIVATIONS
+from sparkdl.ops.conv import DEPTHWISE_CHANNELS
+from sparkdl.ops.depthwise import depthwise_conv2d
+from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue, matmul_packed, pack_columns
+from sparkdl.ops.int8 import Int8Matrix, matmul_int8
+from sparkdl.ops.int8_conv import conv2d_int8
+
+FEW_CHANNELS = 4
+# The activations of epilogues, by operator with its further arguments, or by layer.
+ACTIVATIONS: dict[str, tuple[Any, ...]] = {
+    "relu": (("relu",), ("relu_into",), ReLU(), _ReLUInPlace(), _ReLUInPlace(True)),
+    "relu6": (("relu6",), ("hardtanh", 0, 6), Clip(0, 6)),
+    "hard_swish": (("hardswish",), HardSwish()),
+    "silu": (("silu",), SiLU()),
+    "sigmoid": (("sigmoid",), Sigmoid()),
+    "gelu": (("gelu", "none"), GELU(), _GELUInPlace(), _GELUInPlace(True)),
+}
+
+
+@dataclass(frozen=True, eq=False)
+class BoundLayer:
+    """A layer with its parameters."""
+
+    layer: Layer
+    p: Params
+
+
+@register()
+def _bound_layer(x: Array, bound: BoundLayer, *, run: Run) -> Array:
+    return bound.layer.forward(bound.p, x, run.ctx)[0]
+
+
+@register()
+def _call(function: Any, *args: Any) -> Any:
+    return function(*args)
+
+
+@dataclass(frozen=True, eq=False)
+class _Product:
+    """The function activation((x W) scale + bias + residual).
+
+    Args:
+        W: A matrix (K, M) for the last axis of x, or the filters (kh, kw, C, M) of `conv`.
+        bias: One number, or one for each output.
+        conv: The window and the groups of a convolution.
+        is_channels_first: Whether images have the shape (N, C, H, W).
+        scale: One factor, or one for each output.
+        activation: The activation of an `Epilogue`.
+    """
+
+    W: Any
+    bias: Any
+    conv: Conv2D | None = None
+    is_channels_first: bool = False
+    scale: Any = 1.0
+    activation: str | None = None
+
+    def followed_by(self, scale: Any, shift: Any) -> _Product:
+        """Return the product whose outputs are scaled and shifted."""
+        return replace(self, scale=self.scale * scale, bias=self.bias * scale + shift)
+
+
+class _PackedProduct:
+    """A product whose scaled weights have the layout of its kernel."""
+
+    def __init__(self, product: _Product) -> None:
+        W = product.W
+        self._conv = product.conv and replace(product.conv, bias=True)
+        self._is_channels_first = product.is_channels_first
+        self._activation = product.activation
+        self._bias = np.full(W.shape[-1], product.bias, W.dtype)
+        self._is_matrix = self._conv is None or _is_pointwise(self._conv)
+        self._is_depthwise = (
+            self._conv is not None and W.shape[2] == 1 and W.shape[3] == self._conv.groups >= DEPTHWISE_CHANNELS
+        )
+        scale = np.full(W.shape[-1], product.scale, W.dtype)
+        if isinstance(W, Int8Matrix):
+            self._W: Any = W * scale
+        elif self._is_matrix:
+            self._W = pack_columns(W.reshape(W.shape[-2:]), scale)
+        else:
+            self._W = np.multiply(W, scale, order="C")
+
+    def __call__(self, x: Array, residual: Any = None) -> Array:
+        if self._is_channels_first and x.ndim == 3:
+            return self(x[None], residual)[0]
+        if self._is_channels_first and x.shape[1] <= FEW_CHANNELS:  # NumPy transposes so few slowly
+            x = np.stack(list(x.swapaxes(0, 1)), axis=-1)
+        elif self._is_channels_first:
+            x = x.transpose(0, 2, 3, 1)
+        x = np.asarray(x, self._bias.dtype)
+        if residual is None:
+            return self._restore_axes(self._multiply(x, Epilogue(None, self._activation)))
+        leading = x.shape[:-1] if self._conv is None else (len(x), *self._conv.out_shape(x.shape[1:])[:2])
+        addend = residual.transpose(0, 2, 3, 1) if self._is_channels_first and np.ndim(residual) == 4 else residual
+        if np.shape(addend) == (*leading, len(self._bias)) and addend.dtype == x.dtype:
+            return self._restore_axes(self._multiply(x, Epilogue(np.ascontiguousarray(addend), self._activation)))
+        y = self._restore_axes(self._multiply(x, NO_EPILOGUE)) + residual
+        return apply_epilogue(y, Epilogue(None, self._activation))
+
+    def _restore_axes(self, y: Array) -> Array:
+        return y.transpose(0, 3, 1, 2) if self._is_channels_first else y
+
+    def _multiply(self, x: Array, epilogue: Epilogue) -> Array:
+        W, bias, conv = self._W, self._bias, self._conv
+        if conv is not None:
+            win = conv._build_sliding_window(x.shape[1:])
+            if self._is_matrix:
+                x = x[:, :: win.stride[0], :: win.stride[1]]
+            elif isinstance(W, Int8Matrix):
+                return conv2d_int8(x, W, win, bias, epilogue)
+            elif self._is_depthwise and epilogue.residual is None and epilogue.activation in FUSED_ACTIVATIONS:
+                return depthwise_conv2d(x, W[:, :, 0], win, bias=bias, activation=epilogue.activation)
+            else:
+                return apply_epilogue(conv.forward({"W": W, "b": bias}, x, Ctx(keep=False))[0], epilogue)
+        rows = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
+        multiply = matmul_int8 if isinstance(W, Int8Matrix) else matmul_packed
+        return multiply(rows, W, bias, epilogue=epilogue).reshape(*x.shape[:-1], len(bias))
+
+
+def fuse_products(steps: Sequence[Step], results: Sequence[str], constants: Mapping[str, Any]) -> list[Step]:
+    """Merge each product with constant weights and the steps after it, as long as nothing else reads their values."""
+    uses = Counter([*results, *(name for step in steps for name in iter_references(step.args))])
+    # BatchNorm also returns its statistics, of which a product knows nothing.
+    firsts = {step.args[0][1:] for step in steps if step.operator == "getitem" and step.args[1] == 0}
+    fused: dict[str, Step] = {}
+    products: dict[str, _Product] = {}
+    for step in steps:
+        fused[step.name] = step
+        args = [constants.get(arg[1:], arg) if _is_reference(arg) else arg for arg in step.args]
+        if product := _find_product(step.operator, args):
+            fused[step.name] = Step(step.name, "call", step.args[:1])
+            products[step.name] = product
+        elif step.operator != "batch_norm" or (uses[step.name] == 1 and step.name in firsts):
+            for position in range(2 if step.operator in ("add", "add_into", "mul") else min(len(args), 1)):
+                name = step.args[position][1:] if _is_reference(step.args[position]) else ""
+                if name not in products or uses[name] > 1:
+                    continue
+                inputs = fused[name].args
+                others = args[:position] + args[position + 1 :]
+                if absorbed := _absorb(products[name], step.operator, others, has_residual=len(inputs) > 1):
+                    products[step.name], adds_residual = absorbed
+                    residual = (step.args[1 - position],) if adds_residual else ()
+                    fused[step.name] = Step(step.name, "call", (*inputs, *residual))
+                    del fused[name], products[name]
+                    break
+    return [
+        replace(step, args=(_PackedProduct(products[name]), *step.args)) if name in products else step
+        for name, step in fused.items()
+    ]
+
+
+def _is_pointwise(conv: Conv2D) -> bool:
+    win = conv._build_sliding_window((1, 1, conv.groups))
+    return conv.groups == 1 and win.kernel == (1, 1) and win.pads == ((0, 0), (0, 0))
+
+
+def _is_reference(arg: Any) -> bool:
+    return isinstance(arg, str) and arg.startswith(REFERENCE)
+
+
+def _find_product(operator: str, args: Sequence[Any]) -> _Product | None:
+    """Return the product that a step computes, or None if it is none or its weights vary."""
+    if operator == "bound_layer":
+        layer, p = args[1].layer, args[1].p
+        conv = layer if type(layer) is Conv2D and layer.padding_mode == "zeros" else None
+        return _Product(p["W"], p.get("b", 0.0), conv) if conv or type(layer) is Dense else None
+    if operator not in ("conv2d", "dense_conv2d", "dense", "linear") or any(iter_references(args[1:])):
+        return None
+    _, W, bias, *options = args
+    if W.dtype != np.float32 or len(W.shape) < 2 or not W.size:
+        return None
+    W = W.transpose(2, 3, 1, 0) if operator == "conv2d" else W.T if operator == "linear" else W
+    if bias is not None and bias.shape != W.shape[-1:]:
+        return None
+    conv = build_conv2d(W.shape, True, *options) if options else None
+    return _Product(W, 0.0 if bias is None else bias, conv, conv is not None)
+
+
+def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual: bool) -> tuple[_Product, bool] | None:
+    """Return the product that includes a step with these further arguments, and whether the step adds a residual."""
+    layer = args[0].layer if operator == "bound_layer" else None
+    if operator == "getitem" or (operator == "dropout" and not args[1]) or type(layer) is Dropout:
+        return product, False
+    if product.activation:
+        return None
+    key = layer or (operator, *(None if isinstance(arg, np.ndarray) else arg for arg in args))
+    if activation := next((name for name, keys in ACTIVATIONS.items() if key in keys), None):
+        return replace(product, activation=activation), False
+    if has_residual:
+        return None
+    if operator == "batch_norm" and product.conv and not args[4] and not any(iter_references(args)):
+        return _normalize(product, *args[:4], args[6], "relu" if args[7] else None), False
+    norm = layer.norm if isinstance(layer, _ActivatedBatchNorm) else layer
+    if type(norm) is BatchNorm:
+        statistics = map(args[0].p.get, ("gamma", "beta", "mean", "var"))
+        activation = None if norm is layer else layer.activation or "relu"
+        return _normalize(product, *statistics, norm.eps, activation), False
+    if operator == "mul" and (factors := _spread_over_outputs(args[0], product)) is not None:
+        return product.followed_by(factors, 0.0), False
+    if operator == "add_into" or (operator == "add" and args[1] == 1):
+        shift = _spread_over_outputs(args[0], product)
+        return (product, True) if shift is None else (product.followed_by(1.0, shift), False)
+    return None
+
+
+def _normalize(product: _Product, gamma: Any, beta: Any, mean: Any, var: Any, eps: float, activation: Any) -> _Product:
+    """Fold a BatchNorm in evaluation mode, and its activation."""
+    scale = (1.0 if gamma is None else gamma) / np.sqrt(np.float64(1) * var + eps)
+    folded = product.followed_by(scale, (0.0 if beta is None else beta) - mean * scale)
+    return replace(folded, activation=activation)
+
+
+def _spread_over_outputs(value: Any, product: _Product) -> Array | None:
+    """Return a finite constant as one number per output, or None if it is none or varies along another axis."""
+    if not (isinstance(value, int | float) or getattr(value, "dtype", None) == np.float32):
+        return None
+    outputs = product.W.shape[-1]
+    try:
+        spread = np.broadcast_to(value, (1, outputs, 1, 1) if product.is_channels_first else (outputs,))
+    except ValueError:
+        return None
+    return spread.ravel() if np.isfinite(spread).all() else None

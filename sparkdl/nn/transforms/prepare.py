@@ -1,0 +1,128 @@
+"""Preparation of a network for scoring.
+
+Containers are flattened to the steps of an imported graph, so that `fuse_products` serves both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from operator import itemgetter
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.nn._autodiff.passes import ParamTree
+from sparkdl.nn.containers.checkpointed import Checkpointed
+from sparkdl.nn.containers.graph import Graph, flatten_samples, merge_node_inputs
+from sparkdl.nn.containers.operator_graph import OperatorGraph, is_random
+from sparkdl.nn.containers.sequential import Concat, Residual, Sequential, assign_layer_names
+from sparkdl.nn.layer import Ctx, Layer, Params
+from sparkdl.nn.layers.encoders import ImageEncoder
+from sparkdl.nn.operators.products import BoundLayer, fuse_products
+from sparkdl.nn.operators.program import REFERENCE, Interpreter, Step, iter_references, remove_unused_steps
+from sparkdl.nn.operators.registry import Run
+
+FLOAT32 = np.dtype(np.float32)
+
+
+@dataclass(frozen=True, eq=False)
+class _Prepared(Layer):
+    """Computes the outputs of `source` in evaluation mode, with the weights that `compute` holds."""
+
+    source: Layer
+    compute: Callable[[Array, Ctx], Array]
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return self.source.out_shape(in_shape)
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
+        return self.compute(x, ctx), None
+
+
+def prepare_network(net: Layer, p: Params) -> Layer:
+    """Return a faster layer for scoring with the float32 parameters p, which must not change while it is in use."""
+    if isinstance(net, OperatorGraph):
+        return _prepare_graph(net, p)
+    steps: list[Step] = []
+    result = _flatten(net, p, REFERENCE + "x", steps)[1:]
+    interpreter = Interpreter(fuse_products(steps, [result], {}), [result])
+
+    def compute(x: Array, ctx: Ctx) -> Array:
+        values = {"x": x}
+        interpreter.run(values, Run(ctx, FLOAT32))
+        return values[result]
+
+    return _Prepared(net, compute)
+
+
+def _prepare_graph(graph: OperatorGraph, p: Params) -> Layer:
+    """Run the steps that depend on no input now, and fuse the others."""
+    variables = graph._bind_variables(p, FLOAT32)
+    constants = dict(variables)
+    results = [y.name for y in graph.outputs]
+    steps = []
+    for step in remove_unused_steps(graph.steps, results):
+        is_known = [constants.keys() >= {*iter_references(arg)} for arg in step.args]
+        if all(is_known) and not is_random(step):
+            Interpreter([step], [*iter_references(step.args)]).run(constants, Run(Ctx(keep=False), FLOAT32))
+        elif step.operator == "add_into" and is_known[0]:  # it would overwrite the constant
+            steps.append(Step(step.name, "add", (*step.args, 1)))
+        elif step.operator == "layer" and all(is_known[1:]):
+            tree = ParamTree()
+            for path, name in zip(step.args[2], iter_references(step.args[3]), strict=True):
+                tree.set_by_path(path, constants[name])
+            bound = BoundLayer(prepare_network(step.args[1], tree), tree)
+            steps.append(Step(step.name, "bound_layer", (step.args[0], bound)))
+        else:
+            steps.append(step)
+    steps = fuse_products(steps, results, constants)
+    needed = {*results, *variables, *(name for step in steps for name in iter_references(step.args))}
+    # A graph takes its precision from the first parameter.
+    values = {"": np.zeros(0, FLOAT32)} | {name: value for name, value in constants.items() if name in needed}
+    prepared = replace(graph, steps=steps, variables=(), training_steps=())
+    return _Prepared(graph, lambda x, ctx: prepared.forward(values, x, ctx)[0])
+
+
+def _flatten(layer: Layer, p: Params, x: str, steps: list[Step]) -> str:
+    """Append the steps that apply a layer to the reference x, and return the reference to the result."""
+
+    def add(operator: str, *args: Any) -> str:
+        steps.append(Step(str(len(steps)), operator, args))
+        return REFERENCE + steps[-1].name
+
+    def apply(name: str, child: Layer, value: str) -> str:
+        return _flatten(child, p.get(name, {}), value, steps)
+
+    def merge(how: str, xs: list[str]) -> str:
+        if len(xs) == 2 and how in ("add", "multiply"):
+            return add("add", *xs, 1) if how == "add" else add("mul", *xs)
+        return xs[0] if len(xs) == 1 else add("call", lambda values: merge_node_inputs(how, values)[0], xs)
+
+    if type(layer) is Sequential and layer.trim == "none":
+        for name, child in layer.fused_layers._inference_layers:
+            x = apply(name, child, x)
+        return x
+    if type(layer) is Residual:
+        shortcut = x if layer.shortcut is None else apply("shortcut", layer.shortcut, x)
+        return merge("add", [apply("body", layer.body, x), shortcut])
+    if type(layer) is Concat:
+        return merge("concat", [apply(name, child, x) for name, child in assign_layer_names(layer.branches)])
+    if type(layer) is Checkpointed:
+        return apply("block", layer.block, x)
+    if type(layer) is Graph:
+        inputs = add("call", layer.split_named_inputs, x)
+        values = {name: add("call", itemgetter(name), inputs) for name in layer._list_input_names()}
+        layers = layer._map_node_names_to_layers()
+        for node in layer.nodes:
+            merged = merge(node.merge, [values[name] for name in node.inputs])
+            owner = node.shares or node.name
+            values[node.name] = apply(owner, layers[owner], merged) if owner in layers else merged
+        ys = [values[name] for name in layer.outputs]
+        return ys[0] if len(ys) == 1 else merge("concat", [add("call", flatten_samples, y) for y in ys])
+    if type(layer) is ImageEncoder:
+        layer = replace(layer, body=prepare_network(layer.body, p.get("body", {})))
+    elif isinstance(layer, OperatorGraph):
+        layer = _prepare_graph(layer, p)
+    return add("bound_layer", x, BoundLayer(layer, p))
