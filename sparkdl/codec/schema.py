@@ -72,13 +72,12 @@ class ClassRegistry(NamedTuple):
         Raises:
             ConfigError: If there is no default or the keys belong to other classes.
         """
+        tag = where.locate_child(self.tag)
         if self.usual is None:
-            raise where.locate_child(self.tag).build_missing_key_error(
-                format_choices(self.classes, python=where.python)
-            )
+            raise tag.build_missing_key_error(format_choices(self.classes, python=where.python))
         matching = [name for name, cls in self.classes.items() if table.keys() <= list_config_keys(cls).keys()]
         if matching and self.usual not in matching:
-            raise where.locate_child(self.tag).build_missing_key_error(format_choices(matching, python=where.python))
+            raise tag.build_missing_key_error(format_choices(matching, python=where.python))
         return self.usual
 
     def find_class(self, name: object, where: ConfigLocation) -> type[Any]:
@@ -260,9 +259,7 @@ class Schema:
             return self.build_dataclass(plain, value, where)  # type: ignore[arg-type]
         if origin in LISTS:
             kinds = args[:1] * len(value) if is_variable_length_sequence(plain) else args
-            items = (
-                self.convert(k, v, where.locate_child(i)) for i, (k, v) in enumerate(zip(kinds, value, strict=True))
-            )
+            items = (self.convert(kinds[i], item, where.locate_child(i)) for i, item in enumerate(value))
             return list(items) if origin is list else tuple(items)
         if origin in MAPPINGS:
             return {key: self.convert(args[1], item, where.locate_child(key)) for key, item in value.items()}

@@ -51,12 +51,9 @@ def check_history_config(config: Config) -> None:
         task = HISTORY_TASKS[app.section]
         implied = vars(replace(type(task)(source).describe_table(), task=task.name).with_version_of(config.data.spec))
         evaluation = config.evaluation
+        public = {name: value for name, value in vars(config.data.spec).items() if not name.startswith("_")}
         is_set = {
-            **{
-                f"data.{name}": value != implied[name]
-                for name, value in vars(config.data.spec).items()
-                if name[0] != "_"
-            },
+            **{f"data.{name}": value != implied[name] for name, value in public.items()},
             **{f"data.{name}": getattr(config.data, name) for name in ("valid", "classes", "synthetic")},
             **{f"evaluation.{name}": getattr(evaluation, name) for name in ("holdout_fraction", "metric", "slices")},
             "evaluation.forgetting": evaluation.forgetting is not None,

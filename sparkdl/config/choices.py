@@ -240,9 +240,8 @@ def _convert_network_builder_arguments(
             raise where.build_unknown_key_error(name, (*named, *TRANSFER_KEYS))
     for name, parameter in named.items():
         if parameter.default is parameter.empty and name not in table:
-            raise where.locate_child(name).build_missing_key_error(
-                describe_type(hints[name]) if name in hints else f"an argument of {where.key}"
-            )
+            rule = describe_type(hints[name]) if name in hints else f"an argument of {where.key}"
+            raise where.locate_child(name).build_missing_key_error(rule)
     return {
         name: SCHEMA.convert(hints.get(name, Any), value, where.locate_child(name)) for name, value in table.items()
     }

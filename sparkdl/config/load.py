@@ -277,9 +277,8 @@ def _check_nesting_depth(text: str, where: ConfigLocation) -> None:
         dots = 0 if token in (",", "=", "\n") else dots + (token == ".")
         if max(depth, dots) > MAX_CONFIG_DEPTH:
             key = text[start : match.end()].partition("=")[0].strip()
-            raise (
-                where.locate_child(key[1:]) if key.startswith("[") else where.locate_child(section).locate_child(key)
-            ).build_nesting_error()
+            parent = where if key.startswith("[") else where.locate_child(section)
+            raise parent.locate_child(key.removeprefix("[")).build_nesting_error()
         if token == "\n" and depth == 0:
             if (line := text[start : match.start()].strip()).startswith("["):
                 section = line.partition("]")[0].strip("[ ")
@@ -313,9 +312,8 @@ def apply_override(
     record.keys.add(key)
     name, parsed = ".".join((*sections, key)), _parse_override_value(value.strip())
     kind = _list_path_valued_keys().get(name)
-    table[key] = (
-        SCHEMA.convert(kind, parsed, ConfigLocation("--set", name, base_folder)) if kind and base_folder else parsed
-    )
+    where = ConfigLocation("--set", name, base_folder)
+    table[key] = SCHEMA.convert(kind, parsed, where) if kind and base_folder else parsed
 
 
 def _parse_override_value(text: str) -> Any:

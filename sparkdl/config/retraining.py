@@ -61,9 +61,8 @@ class LakeConfig:
                 "sql must contain {lake} if lake.path or lake.table is set, and must not otherwise. "
                 "The placeholder stands for that source, as in SELECT * FROM {lake}."
             )
-        if (self.format == "delta" and self.path is None) or (
-            self.format == "iceberg" and not (self.path or self.table)
-        ):
+        is_unnamed = not (self.path or self.table)
+        if (self.format == "delta" and self.path is None) or (self.format == "iceberg" and is_unnamed):
             raise InvalidValueError(
                 f'path is required with lake.format = "{self.format}". For a Spark table, remove lake.format.'
             )

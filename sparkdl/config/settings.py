@@ -8,6 +8,7 @@ import re
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -118,9 +119,8 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
         before, after = old.get(key), new.get(key)
         if key.rpartition(".")[2] == OMITTED and before is not None and after is not None:
             after = _drop_newer_fields(key, after, before, old)
-        if before == after or any(
-            key.startswith(f"{object_}.") for object_ in map(_get_parent_of_class_selector_key, messages)
-        ):
+        replaced_objects = map(_get_parent_of_class_selector_key, messages)
+        if before == after or any(key.startswith(f"{name}.") for name in replaced_objects):
             continue
         asynchronous = any(settings.get("strategy.asynchronous") for settings in (old, new))
         if key == "strategy.name" and {before, after} <= {*EXACT_STRATEGIES} and not asynchronous:
@@ -154,10 +154,7 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
         for name, config_key in list_config_keys(TrainingConfig).items():
             if config_key.path[0] == "settings":
-                field_value = value
-                for attribute in config_key.path[1:]:
-                    field_value = getattr(field_value, attribute)
-                yield from _flatten_to_dotted_keys(f"{key}.{name}", field_value)
+                yield from _flatten_to_dotted_keys(f"{key}.{name}", reduce(getattr, config_key.path[1:], value))
     elif isinstance(value, Layer) and value.is_imported:  # its steps would fill the checkpoints and the messages
         yield f"{key}.kind", "operator_graph"
         graph = encode(value)

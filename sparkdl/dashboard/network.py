@@ -96,10 +96,7 @@ class _LayerGraphBuilder:
             input_indices = [index for name in node.inputs for index in outputs_by_name.get(name, sources)]
             if node.layer is not None or node.shares is not None:
                 name, child, in_shape = next(children)
-                outputs_by_name[node.name] = self.add_layer(
-                    child, in_shape, f"{prefix}{name}", input_indices, depth + 1
-                )
+                outputs_by_name[node.name] = self.add_layer(child, in_shape, prefix + name, input_indices, depth + 1)
             else:
                 outputs_by_name[node.name] = (self.add_node(f"{prefix}{node.name}", node.merge, (), input_indices),)
-        outputs = [index for name in graph.outputs for index in outputs_by_name.get(name, sources)]
-        return tuple(outputs)
+        return tuple(index for name in graph.outputs for index in outputs_by_name.get(name, sources))

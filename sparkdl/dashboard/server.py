@@ -91,9 +91,8 @@ class DashboardHttpServer:
         self._open[task] = None
         try:
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_TIMEOUT_S)
-            await asyncio.wait_for(
-                _send_response(writer, *self._build_response(request.decode("latin-1"))), RESPONSE_TIMEOUT_S
-            )
+            status, content = self._build_response(request.decode("latin-1"))
+            await asyncio.wait_for(_send_response(writer, status, content), RESPONSE_TIMEOUT_S)
         except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError, asyncio.TimeoutError):
             pass  # the client disconnected, timed out or did not send HTTP
         finally:

@@ -193,12 +193,9 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     warm_up = WARM_UP_FRACTION * min(training.epochs, values.max_epochs)  # more may be a limit for early stopping
     selects_epoch = any(isinstance(each, EarlyStopping | BestModel) for each in given.callbacks)
     is_guarded = info.valid_rows and info.can_select_epoch and not selects_epoch
-    return given._replace(
-        optimizer=given.optimizer or optimizer,
-        schedule=given.schedule or WarmUp(epochs=warm_up, then=Polynomial()),
-        training=training,
-        callbacks=(guard, *given.callbacks) if is_guarded else given.callbacks,
-    )
+    schedule = given.schedule or WarmUp(epochs=warm_up, then=Polynomial())
+    callbacks = (guard, *given.callbacks) if is_guarded else given.callbacks
+    return FitComponents(given.loss, given.optimizer or optimizer, schedule, training, callbacks)
 
 
 def reads_signals(info: DataInfo, model: Model) -> bool:

@@ -51,9 +51,5 @@ def build_cluster_profile_from_config(config: Config, task: FitSpec) -> ClusterP
     task = resolve_embedding_updates(task, config.strategy)
     measured = cache(lambda: interpolate_step_times(measure_step_time_by_batch_size(task)))
     steps = "configured compute time" if given else "compute time measured on this machine"
-    return ClusterProfile(
-        lambda rows: StepTime(given) if given else measured()(rows),
-        links,
-        settings.per_host,
-        f"{steps}, network speed from [simulate]",
-    )
+    source = f"{steps}, network speed from [simulate]"
+    return ClusterProfile(lambda rows: StepTime(given) if given else measured()(rows), links, settings.per_host, source)

@@ -181,32 +181,24 @@ class TrainingPlan:
         lines = [["workers", *self.rows], *body]
         bottlenecks = [["bottleneck", "from", "remedy"]]
         bottlenecks += [[x.name, f"{x.workers} workers" if x.workers else "-", x.moved_by] for x in self.limits]
-        parts = [format_table(bottlenecks, align="<")]
-        if len(self.batches) > 1:
-            batch_lines = [
-                [f"{row.batch_size:,}", str(row.workers), _format_duration(row.epoch_s)] for row in self.batches
-            ]
-            parts.append(format_table([["training.batch_size", "workers", "epoch time"], *batch_lines], align=">"))
         head = f"Time and core hours per epoch of {self.samples:,} samples ({self.conditions.source})"
-        return "\n\n".join(
-            [
-                f"{head}\n{format_table(lines, align='>')}",
-                *parts,
-                *([str(self.settings)] if self.settings else []),
-                *([f"As configured, training uses {self.fit_summary}"] if self.fit_summary else []),
-                self.recommended_config_toml,
-                self.recommendation_reason,
-            ]
-        )
+        parts = [f"{head}\n{format_table(lines, align='>')}", format_table(bottlenecks, align="<")]
+        if len(self.batches) > 1:
+            body = ([f"{row.batch_size:,}", str(row.workers), _format_duration(row.epoch_s)] for row in self.batches)
+            parts.append(format_table([["training.batch_size", "workers", "epoch time"], *body], align=">"))
+        if self.settings:
+            parts.append(str(self.settings))
+        if self.fit_summary:
+            parts.append(f"As configured, training uses {self.fit_summary}")
+        return "\n\n".join([*parts, self.recommended_config_toml, self.recommendation_reason])
 
     def _format_epoch_time_and_cost(self, strategy: str, workers: int) -> str:
         """Format the epoch time and core hours of one strategy and worker count."""
         if all(row.workers != workers for row in self.rows[strategy]):
             return "-"
         stages = f"  {self.stages[workers]} stages" if strategy == MODE else ""
-        return (
-            f"{_format_duration(self.epoch_s(strategy, workers))} {self.core_hours(strategy, workers):8.2g} h{stages}"
-        )
+        duration = _format_duration(self.epoch_s(strategy, workers))
+        return f"{duration} {self.core_hours(strategy, workers):8.2g} h{stages}"
 
 
 def plan(
@@ -405,13 +397,11 @@ def _recommend_strategy_and_workers(
 
     Model parallelism is recommended only if the model does not fit one worker.
     """
-    feasible = {
-        mode: [row for row in each if slots is None or row.workers <= slots]
-        for mode, each in estimates_by_strategy.items()
-    }
-    usable = {
-        mode: each for mode, each in feasible.items() if each and (mode != MODE or len(estimates_by_strategy) == 1)
-    }
+    usable = {}
+    for mode, estimates in estimates_by_strategy.items():
+        feasible = [row for row in estimates if slots is None or row.workers <= slots]
+        if feasible and (mode != MODE or len(estimates_by_strategy) == 1):
+            usable[mode] = feasible
     fastest = {mode: max(row.samples_per_s for row in each) for mode, each in usable.items()}
     mode = max(fastest, key=lambda m: fastest[m] * (MIN_SPEEDUP if m in EXACT else 1.0))
     return mode, batch_planning.pick_fewest_workers_near_best_speed(usable[mode]).workers

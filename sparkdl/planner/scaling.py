@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -11,7 +12,7 @@ import numpy as np
 
 from sparkdl._text import format_table
 from sparkdl.config import Config, SimulateConfig
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.planner._sparse_updates import estimate_working_set, resolve_embedding_updates
 from sparkdl.planner.conditions import ClusterProfile, build_cluster_profile_from_config
 from sparkdl.planner.local_step import StepTime
@@ -182,17 +183,15 @@ def _build_simulated_strategy(
     conditions: ClusterProfile, strategy: Strategy, task: FitSpec, workers: int
 ) -> SimulatedStrategy:
     simulate_fit = get_traits(strategy).simulate
-    try:
+    with _explain_simulation_errors(workers):
         mode = strategy.simulated(workers) if simulate_fit is None else simulate_fit(task, workers)
-    except ValueError as e:
-        raise _build_simulation_error(workers, e) from e
     if conditions.job_s is not None and isinstance(mode, SimulatedDriverAggregation):
         return replace(mode, stage_s=conditions.job_s)
     return mode
 
 
-def _build_simulation_error(workers: int, error: ValueError) -> ConfigError:
-    return ConfigError(f"[strategy] cannot be simulated on {workers} workers: {error}")
+def _explain_simulation_errors(workers: int) -> AbstractContextManager[None]:
+    return reraise_as(ConfigError, f"[strategy] cannot be simulated on {workers} workers", ValueError)
 
 
 def _run_simulation(
@@ -214,7 +213,7 @@ def _run_simulation(
     links = conditions.links
     within = None if links.within is None else links.within.link_cost_model
     slots = task.optimizer.init(np.zeros(1, np.float32))
-    try:
+    with _explain_simulation_errors(workers):
         return simulate(
             strategy,
             Cluster(workers, links.between.link_cost_model, conditions.per_host, within),
@@ -227,8 +226,6 @@ def _run_simulation(
             layout.trainable_segments,
             sum(a.dtype.kind == "f" for a in slots.values()),
         )
-    except ValueError as e:
-        raise _build_simulation_error(workers, e) from e
 
 
 def _count_samples_per_message(strategy: SimulatedStrategy, workers: int, worker_rows: float) -> float:

@@ -70,13 +70,10 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         raise TrainingError(f"Cannot benchmark the network between Spark tasks: {trials[0].separated}. {DOCTOR}.")
     hosts = len({fact.host for fact in facts})
     where = "1 host; links between hosts are assumed" if hosts == 1 else f"{hosts} hosts"
+    batch_sizes = set.intersection(*map(set, steps))
+    medians = {rows: local_step.select_median_step_time([each[rows] for each in steps]) for rows in batch_sizes}
     return ClusterProfile(
-        local_step.interpolate_step_times(
-            {
-                rows: local_step.select_median_step_time([each[rows] for each in steps])
-                for rows in set.intersection(*map(set, steps))
-            }
-        ),
+        local_step.interpolate_step_times(medians),
         _derive_network_speeds(config, trials),
         -(-tasks // hosts),
         f"measured with {tasks} tasks on {where}",
@@ -122,12 +119,10 @@ def _derive_network_speeds(config: Config, probes: Sequence[NetworkProbeResult])
     assumed = config.simulate.link
     if not probes:
         return MeasuredNetworkSpeeds(assumed)
-    between = probes[0].between
-    within = probes[0].within
-    return MeasuredNetworkSpeeds(
-        assumed if between is None else _to_network_speed_config(between),
-        None if within is None else _to_network_speed_config(within),
-    )
+    probe = probes[0]
+    between = assumed if probe.between is None else _to_network_speed_config(probe.between)
+    within = None if probe.within is None else _to_network_speed_config(probe.within)
+    return MeasuredNetworkSpeeds(between, within)
 
 
 def _to_network_speed_config(cost: LinkCost) -> NetworkLinkConfig:

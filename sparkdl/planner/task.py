@@ -47,10 +47,9 @@ class _ConfiguredFit(NamedTuple):
 
     def build_task(self) -> FitSpec:
         start = self.start or StartingPoint({})
+        settings = self.request.settings
         is_warm_start = start.weights is not None
-        return self.request.settings.build_fit_spec(
-            self.info, 1, start.saved_network_config, is_warm_start=is_warm_start
-        )[0]
+        return settings.build_fit_spec(self.info, 1, start.saved_network_config, is_warm_start=is_warm_start)[0]
 
     def plan(self, slots: TaskSlots, default_workers: int, hosts: int = 0) -> FitPlan:
         """Return the plan of `fit` on these task slots. `default_workers` applies if the strategy names no count."""

@@ -112,12 +112,11 @@ class _OptunaStudyAdapter:
 
     def _to_optuna_params(self, values: base.Values) -> dict[str, Any]:
         """Convert a trial's values to Optuna params."""
-        return {
-            key: _to_optuna_choices(distribution)[distribution.values.index(values[key])]
-            if isinstance(distribution, OneOf)
-            else values[key]
-            for key, distribution in self.space.items()
-        }
+        params = {key: values[key] for key in self.space}
+        for key, distribution in self.space.items():
+            if isinstance(distribution, OneOf):
+                params[key] = _to_optuna_choices(distribution)[distribution.values.index(values[key])]
+        return params
 
 
 def _to_optuna_distribution(distribution: Distribution) -> Any:

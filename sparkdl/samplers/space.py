@@ -209,10 +209,8 @@ class Space:
         quantiles = (
             (start + trial_number * root) % 1.0 for start, root in zip(shift, _iter_prime_square_roots(), strict=False)
         )
-        return {
-            key: distribution.value_at_quantile(u)
-            for (key, distribution), u in zip(self.distributions.items(), quantiles, strict=True)
-        }
+        pairs = zip(self.distributions.items(), quantiles, strict=True)
+        return {key: distribution.value_at_quantile(u) for (key, distribution), u in pairs}
 
 
 def _iter_prime_square_roots() -> Iterator[float]:

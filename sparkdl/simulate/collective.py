@@ -87,12 +87,10 @@ class CollectiveScheduleSimulator:
     @cached_property
     def sent_bytes(self) -> float:
         """The mean bytes sent per rank, taken from a single rank for ring algorithms and very large collectives."""
-        use_middle_rank = self.rotational or self._message_count > MAX_SIMULATED_MESSAGES
-        plans = (
-            [self._list_rank_communication_rounds(self.cluster.workers // 2)]
-            if use_middle_rank
-            else self._communication_rounds_by_rank
-        )
+        if self.rotational or self._message_count > MAX_SIMULATED_MESSAGES:
+            plans = [self._list_rank_communication_rounds(self.cluster.workers // 2)]
+        else:
+            plans = self._communication_rounds_by_rank
         elements = sum(send.stop - send.start for steps in plans for step in steps for send in step.sends)
         return elements * self.itemsize / len(plans)
 

@@ -66,11 +66,9 @@ class SimulatedServers(SimulatedStrategy):
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         needed = max(1, setting.cluster.workers - self.backup)
-        gate = (
-            _SynchronousUpdateBarrier(needed)
-            if self.consistency == "bsp"
-            else _BoundedStalenessBarrier(setting.cluster.workers, self.staleness_bound)
-        )
+        if self.consistency == "bsp":
+            return _ParameterServerSimulator(self, setting, _SynchronousUpdateBarrier(needed), needed).run()
+        gate = _BoundedStalenessBarrier(setting.cluster.workers, self.staleness_bound)
         return _ParameterServerSimulator(self, setting, gate, needed).run()
 
 

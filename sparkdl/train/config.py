@@ -316,9 +316,7 @@ class FitSpec:
     def batch_plan(self) -> BatchPlan:
         """The assignment of rows to minibatches, which is identical on every worker."""
         t = self.training
-        minibatches = (
-            None if t.steps_per_epoch is None else min(t.steps_per_epoch * t.accumulate, self._num_minibatches)
-        )
+        minibatches = t.steps_per_epoch and min(t.steps_per_epoch * t.accumulate, self._num_minibatches)
         return BatchPlan(self.info.train_rows, t.batch_size, t.seed, minibatches)
 
     @property

@@ -166,10 +166,8 @@ class History:
         epochs = [r.get("epoch", i) for i, r in enumerate(self.records, 1)]
         marker = "o" if len(epochs) <= 30 else None
         for key, label, colour in ((name, "training", "tab:blue"), (f"val_{name}", "validation", "tab:orange")):
-            points = [
-                (e, r[key]) for e, r in zip(epochs, self.records, strict=True) if math.isfinite(r.get(key, math.nan))
-            ]
-            if points:
+            values = [r.get(key, math.nan) for r in self.records]
+            if points := [(e, value) for e, value in zip(epochs, values, strict=True) if math.isfinite(value)]:
                 ax.plot(*zip(*points, strict=True), color=colour, label=label, lw=1.8, marker=marker, ms=3.5)
         ax.set_title(escape_label(name.replace("_", " ") + mark_macro(name)), fontsize=11, loc="left")
         ax.set_xlabel("epoch")

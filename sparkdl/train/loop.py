@@ -82,11 +82,10 @@ class TrainingLoop:
         run.epochs = task.training.epochs
         run.steps_per_epoch = task.steps_per_epoch
         run.figures = self._list_history_columns()
-        run.marks = (
-            None if task.sparse_embeddings is None else DirtyRowTracker(task.model.layout, task.sparse_embeddings)
-        )
+        tables = task.sparse_embeddings
+        run.marks = None if tables is None else DirtyRowTracker(task.model.layout, tables)
         run.ema_decay = task.training.ema_decay
-        prepare_average(run.opt_state, run.params, run.step, run.ema_decay, task.sparse_embeddings is not None)
+        prepare_average(run.opt_state, run.params, run.step, run.ema_decay, tables is not None)
         watched = task.schedule.monitored_metric
         metrics = task.metric_names  # excludes times, which differ by worker
         if watched is not None and watched not in metrics:

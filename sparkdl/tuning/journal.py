@@ -187,12 +187,8 @@ def rank_trials_by_best_record(records: Sequence[TrialRecord], sign: int) -> lis
     """
     best_by_trial: dict[int, TrialRecord] = {}
     for record in sorted(records, key=lambda record: record.trial.key):
-        before = best_by_trial.get(record.trial.number)
-        if (
-            before is None
-            or before.score is None
-            or (record.score is not None and sign * (record.score - before.score) >= 0)
-        ):
+        before = best_by_trial.setdefault(record.trial.number, record)
+        if before.score is None or (record.score is not None and sign * (record.score - before.score) >= 0):
             best_by_trial[record.trial.number] = record
         elif record.error is not None:
             best_by_trial[record.trial.number] = replace(before, error=record.error)

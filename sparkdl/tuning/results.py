@@ -95,10 +95,8 @@ class SearchResult:
             f"{record.figures[name]:.4f}" if name in record.figures else "" for name in self._secondary_metric_names
         )
         hyperparameters = {**self.given, **record.trial.values}
-        values = (
-            _format_table_cell(hyperparameters[key]) if key in hyperparameters else ""
-            for key in self._searched_hyperparameter_names
-        )
+        names = self._searched_hyperparameter_names
+        values = (_format_table_cell(hyperparameters[key]) if key in hyperparameters else "" for key in names)
         epochs = f"{record.epochs}/{record.total}"
         return [str(record.trial.number), score, *others, epochs, f"{record.seconds:.1f}", *values]
 

@@ -130,11 +130,8 @@ class Connector:
     def build_timeout_error(self, missing: list[int]) -> RendezvousError:
         """Explain why the ranks in `missing` are not connected."""
         reasons = [self._errors.get(peer, f"rank {peer} has not connected") for peer in missing[:3]]
-        return RendezvousError(
-            f"not connected with ranks {missing} within {self._options.connect_timeout_s:.0f} s ({'; '.join(reasons)})",
-            rank=self._identity.rank,
-            culprit=missing[0],
-        )
+        problem = f"not connected with ranks {missing} within {self._options.connect_timeout_s:.0f} s"
+        return RendezvousError(f"{problem} ({'; '.join(reasons)})", rank=self._identity.rank, culprit=missing[0])
 
     def _expect_peer(self, peer: int) -> None:
         if peer not in self._wanted:
@@ -167,9 +164,8 @@ class Connector:
     def _run_server_handshake(self) -> auth.Frames[Connected]:
         connection = yield from auth.server_handshake(self._identity, self._check_new_connection)
         shares = connection.stream == 0 and connection.peer in self._sharing
-        return connection, (
-            yield from offer_shared_memory(self._options.ring_bytes, self._wake_event)
-        ) if shares else None
+        memory = (yield from offer_shared_memory(self._options.ring_bytes, self._wake_event)) if shares else None
+        return connection, memory
 
     def _check_new_connection(self, connection: auth.ConnectionId) -> None:
         peer, stream = connection

@@ -89,13 +89,9 @@ def _is_workbook(archive: zipfile.ZipFile) -> bool:
 
 def _find_only_member(archive: zipfile.ZipFile, name: str) -> str:
     """Return the archive's data file. Several are not joined, because they are often a training and a test set."""
-    members = [
-        member.filename
-        for member in archive.infolist()
-        if not member.is_dir()
-        and not re.fullmatch(SKIPPED_MEMBERS, posixpath.basename(member.filename))
-        and not any(map(SYSTEM_FOLDER.fullmatch, member.filename.split("/")))
-    ]
+    files = [member.filename for member in archive.infolist() if not member.is_dir()]
+    files = [name for name in files if not re.fullmatch(SKIPPED_MEMBERS, posixpath.basename(name))]
+    members = [name for name in files if not any(map(SYSTEM_FOLDER.fullmatch, name.split("/")))]
     if len(members) != 1:
         listing = ", ".join(members[:5]) + (", ..." if len(members) > 5 else "")
         raise DataError(

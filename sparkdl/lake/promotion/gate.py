@@ -379,13 +379,11 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
             reasons.append(f"it is {than} with a probability of {1 - verdict.certainty:.0%}")
     if config.floor is not None and _fails_subgroup_threshold(score, config.floor, sign):
         reasons.append(f"its {verdict.metric} {format_number(score.challenger)} misses the floor {config.floor:g}")
-    below = [
-        f"{name} ({format_number(part.challenger)} on {part.rows:,} rows)"
-        for name, part in verdict.slices.items()
-        if config.floor is not None
-        and part.rows >= config.min_slice_rows
-        and _fails_subgroup_threshold(part, config.floor, sign)
-    ]
+    below = []
+    for name, part in verdict.slices.items():
+        is_large = part.rows >= config.min_slice_rows
+        if config.floor is not None and is_large and _fails_subgroup_threshold(part, config.floor, sign):
+            below.append(f"{name} ({format_number(part.challenger)} on {part.rows:,} rows)")
     if below:
         more = f" and {len(below) - MAX_LISTED} more" if len(below) > MAX_LISTED else ""
         reasons.append(

@@ -257,16 +257,10 @@ class DataSelector:
                 f"partition {min(learned)} is excluded, but the production version was already trained on it. Use "
                 "--from-scratch to undo that."
             )
-        self.record.update(
-            window={"plan": str(window)} | _count_window_partitions(window),
-            rows=sum(report.rows.get(value, 0) for value in window.fresh),
-            checks={
-                "warnings": warnings,
-                "stops": [*report.stops],
-                "drift": dict(report.drift),
-                "drifted": [*report.moved],
-            },
-        )
+        self.record["window"] = {"plan": str(window)} | _count_window_partitions(window)
+        self.record["rows"] = sum(report.rows.get(value, 0) for value in window.fresh)
+        drift = {"drift": dict(report.drift), "drifted": [*report.moved]}
+        self.record["checks"] = {"warnings": warnings, "stops": [*report.stops], **drift}
         trained = known or replace(listing, partitions=())
         parent = self.ancestry.manifest or trained
         lost = listing.find_losses(parent, self.lake.hash_rewritten_partitions(listing, parent))

@@ -51,13 +51,9 @@ def tie_parameters(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) ->
     buffers = tuple(name for name, spec in specs.items() if not spec.trainable)
     call = Step("output:y", "layer", (f"{REFERENCE}input:x", net, tuple(specs), values, buffers))
     cost = net.estimate_cost(in_shape)
-    graph = OperatorGraph(
-        [Argument("input:x", in_shape)],
-        [Argument(call.name, net.out_shape(in_shape))],
-        program.variables,
-        [*program.steps, call],
-        cost=(cost.madds, cost.work, cost.moved),
-    )
+    x = Argument("input:x", in_shape)
+    y = Argument(call.name, net.out_shape(in_shape))
+    graph = OperatorGraph([x], [y], program.variables, [*program.steps, call], cost=(cost.madds, cost.work, cost.moved))
     return graph, program.values
 
 

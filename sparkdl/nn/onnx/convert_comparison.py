@@ -54,8 +54,7 @@ def _make_min_max_converter(largest: bool) -> Converter:
         return _add_where(reader, _add_greater_than(reader, a, b) if largest else _add_greater_than(reader, b, a), a, b)
 
     def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
-        operands = [reader.get_operand(op, i) for i in range(len(op.inputs))]
-        y = functools.reduce(functools.partial(add_pairwise_min_or_max, reader), operands)
+        y = functools.reduce(functools.partial(add_pairwise_min_or_max, reader), reader.list_operands(op))
         assert isinstance(y, SymbolicTensor)
         reader.set_output(op, y)
 

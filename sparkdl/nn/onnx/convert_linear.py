@@ -270,9 +270,8 @@ def _convert_group_norm(reader: GraphImportContext, op: OnnxNode) -> None:
         groups = x.shape[-1]
     params: dict[str, Array] = {name: reader.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
     if op.version < 21 and op.kind == "GroupNormalization":  # scale and bias were per group
-        params = {
-            name: broadcast(a.reshape(-1, 1), (a.size, x.shape[-1] // groups)).ravel() for name, a in params.items()
-        }
+        width = x.shape[-1] // groups
+        params = {name: broadcast(a.reshape(-1, 1), (a.size, width)).ravel() for name, a in params.items()}
     reader.set_layer_output(op, GroupNorm(groups, op.get_attribute("epsilon")), x, params)
 
 

@@ -92,8 +92,7 @@ def _make_arithmetic_converter(operation: Merge) -> Converter:
     def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         if operation == "divide" and reader.is_input_integer(op, 0 if reader.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
-        operands = [reader.get_operand(op, i) for i in range(len(op.inputs))]
-        y, *others = _align_inputs_for_old_opset_broadcast(op, operands)
+        y, *others = _align_inputs_for_old_opset_broadcast(op, reader.list_operands(op))
         for i, x in enumerate(others, 1):
             learned = any(op.inputs[k] in reader.learned for k in range(i + 1) if not reader.is_input_dynamic(op, k))
             if operation == "add" and i == 1 and (biased := _fold_add_into_bias(reader, op)) is not None:
@@ -117,12 +116,9 @@ def _align_inputs_for_old_opset_broadcast(op: OnnxNode, inputs: list[Operand]) -
         return inputs
     (x, y), rank = inputs, [len(a.axes) if isinstance(a, SymbolicTensor) else a.ndim for a in inputs]
     after = rank[0] - axis % rank[0] - rank[1]
-    return [
-        x,
-        y._replace(axes=y.axes + ((),) * after)
-        if isinstance(y, SymbolicTensor)
-        else y.reshape(*y.shape, *(1,) * after),
-    ]
+    if isinstance(y, SymbolicTensor):
+        return [x, y._replace(axes=y.axes + ((),) * after)]
+    return [x, y.reshape(*y.shape, *(1,) * after)]
 
 
 def _fold_add_into_bias(reader: GraphImportContext, op: OnnxNode) -> SymbolicTensor | None:

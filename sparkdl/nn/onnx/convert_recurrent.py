@@ -46,18 +46,18 @@ def _convert_recurrent(reader: GraphImportContext, op: OnnxNode) -> None:
     if direction == "reverse":
         x = select_indices(reader, x, 1 if batch_first else 0, time_steps[::-1])
     rows = x.axes[0 if batch_first else 1]
+    batch_size = reader.tensors.rows if rows else 1
     options: dict[str, Any] = {"bidirectional": directions == 2, "bias": B is not None}
     if reader.is_output_used(op, 0):
         y = reader.net.add_layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
-        sequence_shape = (len(time_steps), reader.tensors.rows if rows else 1, directions, hidden_size)
+        sequence_shape = (len(time_steps), batch_size, directions, hidden_size)
         sequence = reader.tensors.reshape(SymbolicTensor(*y, ((1,), rows, (2,))), sequence_shape)
         if direction == "reverse":
             sequence = select_indices(reader, sequence, 0, time_steps[::-1])
         reader.set_output(op, sequence.transpose((1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
     if reader.is_output_used(op, 1):
         y = reader.net.add_layer(cls(hidden_size, **options), x.node_output, params)
-        last_shape = (reader.tensors.rows if rows else 1, directions, hidden_size)
-        last = reader.tensors.reshape(SymbolicTensor(*y, (rows, (1,))), last_shape)
+        last = reader.tensors.reshape(SymbolicTensor(*y, (rows, (1,))), (batch_size, directions, hidden_size))
         reader.set_output(op, last.transpose((0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
 
@@ -108,9 +108,8 @@ def _convert_rnn_weights(
 
 
 def _convert_attention(reader: GraphImportContext, op: OnnxNode) -> None:
-    layer = MultiHeadAttention(
-        op.get_attribute("heads"), bool(op.get_attribute("causal")), bias=bool(op.get_attribute("bias"))
-    )
+    heads, causal, bias = map(op.get_attribute, ("heads", "causal", "bias"))
+    layer = MultiHeadAttention(heads, bool(causal), bias=bool(bias))
     params = {name: reader.get_constant_input(op, i) for i, name in enumerate(("W", "b", "Wo", "bo"), 1)}
     op.seen.add(5)  # the mask of causal attention, which follows from the option
     used = {name: a for name, a in params.items() if layer.bias or not name.startswith("b")}

@@ -52,9 +52,8 @@ def _convert_resize(reader: GraphImportContext, op: OnnxNode) -> None:
     if op.version < 11:
         attributes = {"coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
     changes = _read_axis_resizes(reader, op, reader.tensors.get_shape(x))
-    if layer := _find_equivalent_upsample_layer(
-        mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)
-    ):
+    coordinate_mode = str(attributes["coordinate_transformation_mode"])
+    if layer := _find_equivalent_upsample_layer(mode, coordinate_mode, changes, len(x.axes)):
         x = to_channels_last(reader, x)
         if mode != "nearest" or _is_uniform_pixel_repetition(mode, attributes, changes):
             reader.set_layer_output(op, layer, x)
@@ -103,10 +102,8 @@ def _find_equivalent_upsample_layer(
     integral = all(c.m == c.n * c.factor and c.factor >= 1 and c.m % c.n == 0 for c in axis_resizes.values())
     if ndim != 4 or not axis_resizes or min(axis_resizes) < 2 or not integral:
         return None
-    scale = (
-        axis_resizes[2].m // axis_resizes[2].n if 2 in axis_resizes else 1,
-        axis_resizes[3].m // axis_resizes[3].n if 3 in axis_resizes else 1,
-    )
+    factors = {axis: c.m // c.n for axis, c in axis_resizes.items()}
+    scale = factors.get(2, 1), factors.get(3, 1)
     if mode == "nearest":
         return UpSample2D(scale)
     return UpSample2D(scale, "bilinear") if mode == "linear" and coordinate_mode in CENTRES else None

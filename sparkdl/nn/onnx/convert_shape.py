@@ -53,10 +53,8 @@ def select_indices(reader: GraphImportContext, x: SymbolicTensor, axis: int, ind
 def _convert_concat(reader: GraphImportContext, op: OnnxNode) -> None:
     traced = [reader.get_tensor_input(op, i) for i in range(len(op.inputs)) if reader.is_input_dynamic(op, i)]
     parts = [
-        reader.get_tensor_input(op, i)
-        if reader.is_input_dynamic(op, i)
-        else reader.tensors.add_constant(reader.get_constant_input(op, i), traced[0], op.inputs[i] in reader.learned)
-        for i in range(len(op.inputs))
+        x if isinstance(x, SymbolicTensor) else reader.tensors.add_constant(x, traced[0], name in reader.learned)
+        for name, x in zip(op.inputs, reader.list_operands(op), strict=True)
     ]
     axis = op.get_attribute("axis")
     joined = parts[0]

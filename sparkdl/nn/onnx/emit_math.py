@@ -58,10 +58,9 @@ def _emit_prelu(writer: GraphWriter, layer: PReLU, p: Params, x: ExportedTensor,
 def _emit_parameter(writer: GraphWriter, layer: Parameter, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Export a Parameter layer as an ONNX constant that is repeated for every sample in the batch x."""
     at = x.order.index(0)
-    rows = writer.add_node("Shape", [x.name], (), start=at, end=at + 1)
-    sizes = rows
+    sizes = writer.add_node("Shape", [x.name], (), start=at, end=at + 1)
     if layer.shape:
-        sizes = writer.add_node("Concat", [rows.name, writer.add_int_constant(*layer.shape)], (), axis=0)
+        sizes = writer.add_node("Concat", [sizes.name, writer.add_int_constant(*layer.shape)], (), axis=0)
     return writer.add_node("Expand", [writer.add_weight(f"{path}/value", p["value"]), sizes.name], tuple(layer.shape))
 
 
@@ -84,9 +83,8 @@ def _emit_slice(writer: GraphWriter, layer: Slice, p: Params, x: ExportedTensor,
 
 def _emit_take(writer: GraphWriter, layer: Take, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     indices = writer.add_weight(f"{path}/indices", np.array(layer.indices, np.int64))
-    return writer.add_node(
-        "Gather", [x.name, indices], layer.out_shape(x.shape), x.order, axis=x.to_onnx_axis(layer.axis + 1)
-    )
+    axis = x.to_onnx_axis(layer.axis + 1)
+    return writer.add_node("Gather", [x.name, indices], layer.out_shape(x.shape), x.order, axis=axis)
 
 
 def _emit_pad(writer: GraphWriter, layer: Pad, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:

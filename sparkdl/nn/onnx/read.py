@@ -231,15 +231,8 @@ def _assemble_network(source: LoadedGraph, reader: GraphImportContext, ys: Seque
         names = _name_nodes(nodes, "{kind}_{count}")
         first = reader.inputs[0].name if reader.inputs else x.name  # constants read any input
         renamed = names | {x.name: first}
-        nodes = [
-            replace(
-                node,
-                name=names[node.name],
-                inputs=[renamed.get(i, i) for i in node.inputs],
-                shares=names.get(node.shares or ""),
-            )
-            for node in nodes
-        ]
+        nodes = [replace(node, inputs=[renamed.get(i, i) for i in node.inputs]) for node in nodes]
+        nodes = [replace(node, name=names[node.name], shares=names.get(node.shares or "")) for node in nodes]
         network = Graph(nodes, [renamed.get(y.name, y.name) for y in ys], reader.inputs)
     imported = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
     network, weights = tie_parameters(network, x.shape, imported)

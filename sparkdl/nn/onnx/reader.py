@@ -115,6 +115,10 @@ class GraphImportContext:
         """Return an ONNX node's i-th input: a NumPy array if it is constant, and otherwise a symbolic tensor."""
         return self.get_tensor_input(op, i) if self.is_input_dynamic(op, i) else self.get_constant_input(op, i)
 
+    def list_operands(self, op: OnnxNode) -> list[Operand]:
+        """Return all inputs of a node, whether they are computed or constant."""
+        return [self.get_operand(op, i) for i in range(len(op.inputs))]
+
     def get_attribute_or_input(self, op: OnnxNode, name: str) -> Any:
         """Return an ONNX node's option by name, or None if absent.
 

@@ -84,9 +84,8 @@ def _reject_random_layers(graph: Any) -> None:
     # An export may hold the flip of a RandomFlip layer without any random operator.
     pattern = re.compile(r"\w*Random\w* .*|ReverseSequence .*random_flip.*")
     draws = (str(node.name) for node in graph.node if pattern.fullmatch(f"{node.op_type} {node.name}"))
-    if layers := dict.fromkeys(
-        re.sub(r"/((stateless_)?random_(uniform|normal)|ReverseV2).*", "", name) for name in draws
-    ):
+    scopes = (re.sub(r"/((stateless_)?random_(uniform|normal)|ReverseV2).*", "", name) for name in draws)
+    if layers := dict.fromkeys(scopes):
         raise InvalidValueError(
             f"from_onnx: a Keras export must not draw random numbers, as layers such as RandomFlip do; got "
             f"{', '.join(layers)}. Export keras.Model(x, model(x, training=False)) for a new keras.Input x, and set "

@@ -89,17 +89,18 @@ def _emit_sequential(writer: GraphWriter, layer: Sequential, p: Params, x: Expor
     return x
 
 
+def _emit_branches(writer: GraphWriter, layer: Any, p: Params, x: ExportedTensor, path: str) -> list[ExportedTensor]:
+    branches = layer.children(x.shape)
+    return [_emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in branches]
+
+
 def _emit_residual(writer: GraphWriter, layer: Residual, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    ys = [
-        _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)
-    ]
+    ys = _emit_branches(writer, layer, p, x, path)
     return writer.combine_elementwise("Add", ys if layer.shortcut is not None else [*ys, x])
 
 
 def _emit_concat(writer: GraphWriter, layer: Concat, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    ys = [
-        _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)
-    ]
+    ys = _emit_branches(writer, layer, p, x, path)
     return ys[0] if len(ys) == 1 else writer.concatenate(ys)
 
 

@@ -156,13 +156,8 @@ class GraphWriter:
         versions = [onnx.helper.make_opsetid("", OPSET)]
         if self.functions:
             versions.append(onnx.helper.make_opsetid(DOMAIN, 1))
-        model = onnx.helper.make_model(
-            graph,
-            opset_imports=versions,
-            functions=list(self.functions.values()),
-            producer_name="sparkdl",
-            ir_version=10,
-        )
+        model = onnx.helper.make_model(graph, opset_imports=versions, producer_name="sparkdl", ir_version=10)
+        model.functions.extend(self.functions.values())
         onnx.checker.check_model(model)
         return model
 

@@ -11,6 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.distributed.context import BY_RANK
 from sparkdl.distributed.recovery import METRIC_SUMS, SurvivorStates
 from sparkdl.distributed.reduce.reduction import MEMORY
+from sparkdl.storage.tensors import select_and_strip_prefix
 from sparkdl.strategies.parameter_server.node import PART
 from sparkdl.strategies.parameter_server.slices import WHOLE
 from sparkdl.train import TrainState
@@ -70,10 +71,7 @@ def _find_newest_shard_copy(survivors: SurvivorStates, shard_index: int) -> _Sha
     for arrays in survivors.arrays.values():
         version = arrays.get(f"{PART}{shard_index}/version")
         if version is not None and (best is None or version[0] > best.version):
-            kinds = [
-                {name.removeprefix(start): a for name, a in arrays.items() if name.startswith(start)}
-                for start in (f"{PART}{shard_index}/now/", f"{PART}{shard_index}/before/")
-            ]
+            kinds = [select_and_strip_prefix(f"{PART}{shard_index}/{kind}/", arrays) for kind in ("now", "before")]
             best = _ShardCopy(int(version[0]), *kinds)
     return best
 

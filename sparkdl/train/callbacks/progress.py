@@ -208,16 +208,13 @@ class Progress(Callback):
             self._bar.update()
         elif self._lines.is_line_due:
             total_suffix = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
-            self._lines.write(
-                f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}  {_format_step_metrics(logs)}"
-            )
+            position = f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}"
+            self._lines.write(f"{position}  {_format_step_metrics(logs)}")
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         self._close_progress_bars()
-        spaced = (
-            not run.epochs
-            or MAX_EPOCH_LINES * run.epoch // run.epochs > MAX_EPOCH_LINES * self._reported_epoch // run.epochs
-        )
+        line, last_line = (MAX_EPOCH_LINES * epoch // (run.epochs or 1) for epoch in (run.epoch, self._reported_epoch))
+        spaced = not run.epochs or line > last_line
         scheduled = not self._lines.rare and (spaced or self._reported_epoch == self._first_epoch)
         if self.quiet or not self._in_main_thread or not (scheduled or self._lines.is_line_due):
             return

@@ -43,9 +43,8 @@ class LastFullCheckpoint:
         """Build an incremental checkpoint of the changed embedding rows. Return None if a full one is due."""
         hashes = hash_callback_arrays(arrays)
         unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
-        changed = rows.extract_selected_rows({name: a for name, a in arrays.items() if name not in hashes}) | {
-            ROWS: rows.rows
-        }
+        changed = rows.extract_selected_rows({name: a for name, a in arrays.items() if name not in hashes})
+        changed[ROWS] = rows.rows
         changed |= {name: arrays[name] for name in hashes if name not in unchanged}
         size = sum(a.nbytes for a in changed.values())
         if self._written + size > self.seal["size"]:

@@ -129,11 +129,10 @@ class CheckpointFolder:
         needed = {self._read_checkpoint_summary(name).base for name in existing}
         evictable = [name for name in existing if name not in needed]
         last = {existing[0], self._read_checkpoint_summary(existing[0]).base} if existing else set()
-        if not evictable or (
-            last.issuperset(existing) and missing_bytes > sum(map(self._get_checkpoint_bytes, existing))
-        ):
+        if not evictable:
             return None
-        return evictable[-1]
+        is_futile = last.issuperset(existing) and missing_bytes > sum(map(self._get_checkpoint_bytes, existing))
+        return None if is_futile else evictable[-1]
 
     def _locate(self, name: str) -> str:
         return find_complete_folder(self.files, self.path(name), (STATE, TENSORS))

@@ -90,13 +90,9 @@ class CheckpointManager:
                 raise ConfigError(f"{name} must be an integer >= 1; got {value}.")
         if self.keep_best is not None:
             get_metric_direction(self.keep_best, self.mode)
+        stale_steps = self.about.get("stale_steps", 0)
         self._retention = CheckpointFolder(
-            self.files,
-            self.folder,
-            self.keep_last,
-            self.keep_best,
-            self.mode,
-            stale_steps=self.about.get("stale_steps", 0),
+            self.files, self.folder, self.keep_last, self.keep_best, self.mode, stale_steps=stale_steps
         )
 
     def save_after_step_if_due(self, run: TrainState, updates: int = 1) -> None:

@@ -308,16 +308,11 @@ def _make_frozen_gradient_placeholders(p: Mapping[str, Array]) -> Gradients:
     return Gradients(places)
 
 
-def _allocate_gradient_buffers(tree: Mapping[str, Any]) -> dict[str, Any]:
+def _allocate_gradient_buffers(tree: Mapping[str, Any] | Array) -> Any:
     """Allocate a nested dict of gradient buffers shaped like `tree`. Frozen parameters reuse their buffers."""
-    return {
-        name: _allocate_gradient_buffers(value)
-        if isinstance(value, Mapping)
-        else np.empty_like(value)
-        if value.flags.writeable
-        else value
-        for name, value in tree.items()
-    }
+    if isinstance(tree, Mapping):
+        return {name: _allocate_gradient_buffers(value) for name, value in tree.items()}
+    return np.empty_like(tree) if tree.flags.writeable else tree
 
 
 def _iter_writable_gradients(tree: Mapping[str, Any]) -> Iterable[Array]:

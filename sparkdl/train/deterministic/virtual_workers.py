@@ -120,9 +120,8 @@ class VirtualWorkers:
         for worker in workers:
             for index in worker.rows.get_minibatch_indices(epoch, step):
                 if len(index):
-                    x, loss_gradient = self._load_batch_and_loss_function(
-                        worker, index, epoch, totals[worker.share.number]
-                    )
+                    sums = totals[worker.share.number]
+                    x, loss_gradient = self._load_batch_and_loss_function(worker, index, epoch, sums)
                     ctx = worker.create_forward_context(epoch, step, profile)
                     rows.append(VirtualWorkerBatch(worker.share.number, x, ctx, loss_gradient))
         data_s = time.perf_counter() - begun

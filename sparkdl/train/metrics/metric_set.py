@@ -391,10 +391,8 @@ class MetricSet:
         """
         if acc[1] == 0:
             return {}
-        return {"loss": float(self.loss.unit * acc[0] / acc[1])} | {
-            name: m.result(sums)
-            for name, (m, sums) in zip(self.names[1:], self._split_sums_by_metric(acc), strict=True)
-        }
+        values = [metric.result(sums) for metric, sums in self._split_sums_by_metric(acc)]
+        return dict(zip(self.names, [float(self.loss.unit * acc[0] / acc[1]), *values], strict=True))
 
     def is_informative(self, acc: Array) -> bool:
         """Return whether all metrics are meaningful for the rows seen so far, and their sample weight is nonzero.
@@ -416,17 +414,14 @@ class MetricSet:
     @cached_property
     def _reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
         """A tuple (name, metric, output index) for each reported value. An index of None means all outputs."""
-        entries: list[tuple[str, Metric, int | None]] = [
-            (m.name, self._configure_metric_from_loss(m, None), None)
-            for m in self.metrics
-            if not isinstance(m, FunctionMetric)
-        ]
+        entries = list[tuple[str, Metric, int | None]]()
+        for metric in self.metrics:
+            if not isinstance(metric, FunctionMetric):
+                entries.append((metric.name, self._configure_metric_from_loss(metric, None), None))
         for metric in self.metrics:
             if type(metric) in METRICS.values() and not isinstance(metric, RecallAtK):  # others may need whole rows
-                entries += [
-                    (f"{metric.name}/{name}", self._configure_metric_from_loss(metric, i), i)
-                    for i, name in enumerate(self.targets)
-                ]
+                for i, name in enumerate(self.targets):
+                    entries.append((f"{metric.name}/{name}", self._configure_metric_from_loss(metric, i), i))
         return [*entries, *((f.name, f, None) for f in self.function_metrics if 0 < f.rows <= f.max_rows)]
 
     @cached_property
@@ -451,9 +446,8 @@ class MetricSet:
         return shape[-1:] if isinstance(self.loss, PerPosition) else shape
 
     def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
-        for (_, metric, _), start, stop in zip(
-            self._reported_metrics, self._accumulator_end_offsets[:-1], self._accumulator_end_offsets[1:], strict=True
-        ):
+        bounds = itertools.pairwise(self._accumulator_end_offsets)
+        for (_, metric, _), (start, stop) in zip(self._reported_metrics, bounds, strict=True):
             yield metric, acc[start:stop]
 
 

@@ -101,15 +101,8 @@ class ResourceUsageByRank:
             self.places[rank] = place
             self.heard[rank] = now
             exposed_s = max(0.0, seconds - usage.data_s - usage.compute_s)
-            before = ResourceUsage(*self.spent[rank].tolist())
-            self.spent[rank] = (
-                before.data_s + usage.data_s,
-                before.compute_s + usage.compute_s,
-                before.exposed_s + exposed_s,
-                before.cpu_s + usage.cpu_s,
-                before.sent_bytes + usage.sent_bytes,
-                usage.memory_bytes,
-            )
+            total = ResourceUsage(*(self.spent[rank] + usage._replace(exposed_s=exposed_s)))
+            self.spent[rank] = total._replace(memory_bytes=usage.memory_bytes)  # memory is a level, not a sum
 
 
 _get_hostname = functools.cache(socket.gethostname)

@@ -255,10 +255,8 @@ class EmbeddingWorkingSet:
         Args:
             at: Sorted positions in `self.rows` of the embedding rows to use.
         """
-        widths = [
-            sum(math.prod(self.parameter_ranges_by_name[name].shape[1:]) for name in t.names)
-            for t in self.tables.tables
-        ]
+        ranges = self.parameter_ranges_by_name
+        widths = [sum(math.prod(ranges[name].shape[1:]) for name in table.names) for table in self.tables.tables]
         return int(np.diff(np.searchsorted(at, self.table_start_offsets)) @ widths)
 
     def add_row_values(self, vec: Array, at: Array, values: Array) -> None:
