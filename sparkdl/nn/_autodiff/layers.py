@@ -32,13 +32,13 @@ def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
     Returns:
         The output of the layer.
     """
-    return apply_transposed(layer, p, x, ctx, None, may_keep_dx=True)
+    return apply_transposed(layer, p, x, ctx, is_custom=True)
 
 
-def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order, *, may_keep_dx: bool = False) -> Any:
+def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order = None, *, is_custom: bool = False) -> Any:
     """Apply a layer to `x.transpose(order(x.ndim))`, and undo that transpose on the result, as one traced operation.
 
-    The input gradient may be overwritten, unless `may_keep_dx` says that the layer might keep a reference to it.
+    A custom layer might write to dy or keep dx, so it gets no shared dy, and its dx is never overwritten.
     """
     entries = list(iter_parameters(p))
     inputs = [x, *(value for _, value, _ in entries)]
@@ -62,8 +62,10 @@ def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order, *,
             grad.flags.writeable = need or has_update  # a read-only gradient marks a frozen parameter
         g = Gradients(map_parameters(plain, iter(grads)))
         dy = np.ascontiguousarray(reorder_axes(dys[0], order))
+        if is_custom and not dy.flags.writeable:
+            dy = dy.copy()
         dx = layer.backward(plain, cache, dy, g, ctx.for_sublayer("", needs[0]))
-        if may_keep_dx and needs[0]:
+        if is_custom and needs[0]:
             dx = make_read_only(dx)
         zero_untouched_gradients(g)
         for value, grad, has_update in zip(values, grads, buffers, strict=True):

@@ -77,11 +77,11 @@ class Tape:
                     continue
             grads[index : index + outputs] = [None] * outputs
             needs = [needed[parent] for parent in parents]
-            has_siblings = sum(needs) > 1
             for parent, is_needed, dx in zip(parents, needs, backward(dys, needs), strict=True):
                 if is_needed and dx is not None:
-                    if has_siblings and not callable(dx) and np.may_share_memory(dx, dys[0]):
-                        dx = make_read_only(dx)
+                    is_view = getattr(dx, "base", None) is not None
+                    if len(parents) > 1 and (dx is dys[0] or (is_view and np.may_share_memory(dx, dys[0]))):
+                        dx.setflags(write=False)
                     grads[parent] = _add(grads[parent], dx, nodes[parent])
         return grads
 
@@ -101,7 +101,7 @@ class Tape:
 def make_read_only(gradient: Array) -> Array:
     """Return a read-only view of a gradient, which nothing will overwrite."""
     view = np.asarray(gradient).view()
-    view.flags.writeable = False
+    view.setflags(write=False)
     return view
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.layers import apply_transposed
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.operators.registry import OPERATORS, Run, register
 
@@ -152,7 +152,7 @@ def _dropout(x: Any, p: float, train: bool, *, run: Run) -> Any:
     if not train or not p:
         return x
     ctx = run.ctx if run.ctx.train else type(run.ctx)(True, run.get_rng(), keep=run.ctx.keep)
-    return apply_layer(Dropout(p), {}, x.reshape(x.shape or 1), ctx).reshape(x.shape)
+    return apply_transposed(Dropout(p), {}, x.reshape(x.shape or 1), ctx).reshape(x.shape)
 
 
 @register()

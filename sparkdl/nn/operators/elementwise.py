@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl.compiled.precision import round_to_bfloat16
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.layers import apply_layer, apply_transposed
+from sparkdl.nn._autodiff.layers import apply_transposed
 from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn.containers.fusion import _GELUInPlace, _ReLUInPlace
 from sparkdl.nn.layer import Layer
@@ -67,9 +67,9 @@ def _activate(layer: Layer, x: Any, run: Run) -> Any:
     if x.dtype.kind != "f":
         x = x.astype(run.dtype)
     if x.ndim == 0:
-        return apply_layer(layer, {}, x.reshape(1), run.ctx).reshape(())
+        return apply_transposed(layer, {}, x.reshape(1), run.ctx).reshape(())
     if stop_gradient(x).flags.c_contiguous:
-        return apply_transposed(layer, {}, x, run.ctx, None)
+        return apply_transposed(layer, {}, x, run.ctx)
     order = find_memory_order(x)
     return apply_transposed(layer, {}, x, run.ctx, lambda _: order)
 
@@ -324,7 +324,7 @@ def _gather_log_softmax(x: Any, dim: int, axis: int, index: Any, *, run: Run) ->
 def _normalize_axis(layer: Layer, x: Any, dim: int, run: Run) -> Any:
     last = np.moveaxis(x, dim, -1)
     rows = last.reshape(math.prod(last.shape[:-1]), last.shape[-1]).astype(run.dtype, copy=False)
-    return np.moveaxis(apply_layer(layer, {}, rows, run.ctx).reshape(last.shape), -1, dim)
+    return np.moveaxis(apply_transposed(layer, {}, rows, run.ctx).reshape(last.shape), -1, dim)
 
 
 @register("to_copy")

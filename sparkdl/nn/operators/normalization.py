@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.layers import apply_layer, apply_transposed, reorder_axes, restore_axes
+from sparkdl.nn._autodiff.layers import apply_transposed, reorder_axes, restore_axes
 from sparkdl.nn._autodiff.traced import record_jointly, stop_gradient
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
@@ -102,9 +102,9 @@ def _instance_norm(
 
 def _normalize_last_axes(layer: Layer, p: dict[str, Any], x: Any, run: Run) -> Any:
     if p["gamma"].shape == x.shape[-1:] and x.ndim > 1:
-        return apply_transposed(layer, p, x, run.ctx, None)
+        return apply_transposed(layer, p, x, run.ctx)
     flat = {name: value.reshape(-1) for name, value in p.items()}
-    return apply_layer(layer, flat, x.reshape(-1, p["gamma"].size), run.ctx).reshape(x.shape)
+    return apply_transposed(layer, flat, x.reshape(-1, p["gamma"].size), run.ctx).reshape(x.shape)
 
 
 @register()

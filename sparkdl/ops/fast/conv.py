@@ -8,12 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import Real2, Real3, Real4, Real6, kernel, supports_dtypes
-from sparkdl.compiled.simd import (
-    count_lanes,
-    get_pointer,
-    load_vector,
-    store_vector,
-)
+from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, store_vector
 from sparkdl.ops.window import Window
 
 SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one filter tap at a time

@@ -38,9 +38,10 @@ def depthwise_conv2d(
     if not _are_supported(x, filters) or filters.shape[:2] != win.kernel or not can_fuse(x, activation):
         return NotImplemented
     size = (x.shape[1], x.shape[2])
+    taps, win = _crop_window(size, win)
     y = allocate_aligned((len(x), *win.out_size(size), x.shape[3]), x.dtype)
     columns = (win.pads[1][0], 1, win.stride[1], win.dilation[1])
-    _filter_images(x, filters, win, _list_row_terms(size, win, False), columns, y, bias, activation)
+    _filter_images(x, filters[:, taps], win, _list_row_terms(size, win, False), columns, y, bias, activation)
     return y
 
 
@@ -49,10 +50,11 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
     size = (size[0], size[1])
     if not _are_supported(dy, filters) or (dy.shape[1:3], filters.shape[:2]) != (win.out_size(size), win.kernel):
         return NotImplemented
+    taps, win = _crop_window(size, win)
     dx = allocate_aligned((len(dy), *size, dy.shape[3]), dy.dtype)
     # Along a row, this is a convolution with the mirrored filter, after zeros are put between the columns of dy.
     columns = (win.dilated_kernel_size[1] - 1 - win.pads[1][0], win.stride[1], 1, win.dilation[1])
-    _filter_images(dy, filters[:, ::-1], win, _list_row_terms(size, win, True), columns, dx)
+    _filter_images(dy, filters[:, taps][:, ::-1], win, _list_row_terms(size, win, True), columns, dx)
     return dx
 
 
@@ -61,19 +63,31 @@ def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     size = (x.shape[1], x.shape[2])
     if not _are_supported(x, dy) or dy.shape[:3] != (len(x), *win.out_size(size)):
         return NotImplemented
+    dfilters = np.zeros((*win.kernel, x.shape[3]), x.dtype)
+    taps, win = _crop_window(size, win)
     columns = (win.pads[1][0], 1, win.stride[1], win.dilation[1])
     planes = _allocate_planes(x, win, columns, dy.shape[2])
     sums = np.zeros((*win.kernel, len(planes), planes.shape[3]), x.dtype)
     geometry = np.array((*columns, win.pads[0][0], win.stride[0], win.dilation[0]), np.int64)
     _add_filter_grad(np.ascontiguousarray(x), np.ascontiguousarray(dy), geometry, planes, sums)
-    dfilters = sums.reshape(*win.kernel, -1)[:, :, : x.shape[3]]
-    dfilters[:, :, -planes.shape[3] :] = sums[:, :, -1].copy()
+    dfilters[:, taps] = sums.reshape(*win.kernel, -1)[:, :, : x.shape[3]]
+    dfilters[:, taps, -planes.shape[3] :] = sums[:, :, -1]
     return dfilters
 
 
 def _are_supported(images: Array, other: Array) -> bool:
     has_channels = other.shape[-1] == images.shape[3] >= BYTES // images.itemsize
     return supports_dtypes(images, other) and has_channels and images.size > 0 and other.size > 0
+
+
+@functools.lru_cache(maxsize=1024)
+def _crop_window(size: Pair, win: Window) -> tuple[slice, Window]:
+    """Drop the filter columns that meet only padding, as in a narrow image. Return the others, and their window."""
+    (height, width), (_, dilation), (left, right) = win.kernel, win.dilation, win.pads[1]
+    first = min(max(0, -(((win.out_size(size)[1] - 1) * win.stride[1] - left) // dilation)), width - 1)
+    stop = max(min(width, (size[1] - 1 + left) // dilation + 1), first + 1)
+    pads = (left - first * dilation, right - (width - stop) * dilation)
+    return slice(first, stop), win._replace(kernel=(height, stop - first), pads=(win.pads[0], pads))
 
 
 def _filter_images(
@@ -185,7 +199,7 @@ def _add_filter_grad(x: Real4, dy: Real4, geometry: Index1, planes: Real4, sums:
     n, out_height, out_width, c = dy.shape
     vectors, plane_height, plane_width, _ = planes.shape
     kh, kw, _, _ = sums.shape
-    _, _, column_stride, column_dilation, padding, stride, dilation = geometry
+    _, _, sw, dw, padding, stride, dilation = geometry
     lanes = count_lanes(x)
     pitch = plane_width * lanes
     span = (kh - 1) * dilation + 1
@@ -202,12 +216,11 @@ def _add_filter_grad(x: Real4, dy: Real4, geometry: Index1, planes: Real4, sums:
                     low = max(first, -(offset // stride))
                     count = max(0, min(stop, (x.shape[1] - 1 - offset) // stride + 1) - low)
                     start = (v * plane_height + low * stride + offset - top) * pitch
-                    steps = (column_dilation * lanes, stride * pitch, column_stride * lanes)
                     grads = (get_pointer(dy), (image * out_height + low) * out_width * c + k, out_width * c, c)
                     total = (get_pointer(sums), (i * kw * vectors + v) * lanes, vectors * lanes)
-                    if column_stride == column_dilation == 1:  # with constant steps, taps share their loads
+                    if sw == dw == 1:  # with constant steps, taps share their loads
                         adjacent = (get_pointer(planes), start, lanes, stride * pitch, lanes)
                         _sum_products(adjacent, grads, total, total, (count, out_width), kw, c)
                     else:
-                        pixels = (get_pointer(planes), start, *steps)
+                        pixels = (get_pointer(planes), start, dw * lanes, stride * pitch, sw * lanes)
                         _sum_products(pixels, grads, total, total, (count, out_width), kw, c)

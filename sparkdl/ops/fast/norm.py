@@ -21,7 +21,6 @@ from sparkdl.compiled.simd import (
     load_vector,
     multiply_add,
     prefetch,
-    select_if_greater,
     store_vector,
 )
 from sparkdl.ops.activation import FUSED_ACTIVATIONS
@@ -125,9 +124,8 @@ def batch_norm_grad(
         return NotImplemented
     dx, means = reuse_or_allocate(dy, overwrite), sums * (scale / -max(1, n))
     vectors = _stack_channel_vectors(x, mean, scale, 0 if relu is None else relu[1], means[1] * inv * inv, means[0])
-    _compute_input_gradient(
-        _view_as_matrix(x), _view_as_matrix(dy), vectors, int(relu is not None), _view_as_matrix(dx)
-    )
+    has_relu = int(relu is not None)
+    _compute_input_gradient(_view_as_matrix(x), _view_as_matrix(dy), vectors, has_relu, _view_as_matrix(dx))
     return dx
 
 
@@ -225,11 +223,9 @@ def _sum_output_gradients(x: Real2, dy: Real2, coefficients: Real2, activation: 
     (rows, c), zero = x.shape, fill_vector(x, 0)
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
-            mean, scale, shift = (
-                _load_simd_vector(coefficients, 0, k),
-                _load_simd_vector(coefficients, 1, k),
-                _load_simd_vector(coefficients, 2, k),
-            )
+            mean = _load_simd_vector(coefficients, 0, k)
+            scale = _load_simd_vector(coefficients, 1, k)
+            shift = _load_simd_vector(coefficients, 2, k)
             total, weighted = zero, zero
             upcoming = _locate_next_block(stop, k, c)
             for r in range(max(0, stop - ROWS), stop):
@@ -252,7 +248,7 @@ def _compute_input_gradient(x: Real2, dy: Real2, coefficients: Real2, relu: int,
 
     The rows of `coefficients` are the per-channel mean, scale, shift, slope and offset.
     """
-    (rows, c), zero = x.shape, fill_vector(x, 0)
+    rows, c = x.shape
     for r in range(rows):
         for k in range(0, c, count_lanes(x)):
             prefetch(get_pointer(x) + (r * c + k + AHEAD))
@@ -261,10 +257,7 @@ def _compute_input_gradient(x: Real2, dy: Real2, coefficients: Real2, relu: int,
             centered = _load_simd_vector(x, r, k) - _load_simd_vector(coefficients, 0, k)
             d, scale = _load_simd_vector(dy, r, k), _load_simd_vector(coefficients, 1, k)
             if relu:
-                d = select_if_greater(
-                    multiply_add(centered, scale, _load_simd_vector(coefficients, 2, k)), zero, d, zero
-                )
-            correction = multiply_add(
-                centered, _load_simd_vector(coefficients, 3, k), _load_simd_vector(coefficients, 4, k)
-            )
+                d = backpropagate_vector(multiply_add(centered, scale, _load_simd_vector(coefficients, 2, k)), d, RELU)
+            slope = _load_simd_vector(coefficients, 3, k)
+            correction = multiply_add(centered, slope, _load_simd_vector(coefficients, 4, k))
             store_vector(get_pointer(dx) + (r * c + k), multiply_add(d, scale, correction), c - k)

@@ -175,7 +175,7 @@ def test_precision_and_buffers_are_kept_and_the_trace_is_freed():
         gc.enable()
 
 
-def test_a_gradient_that_a_sublayer_keeps_is_not_overwritten():
+def test_a_sublayer_may_keep_its_input_gradient_and_write_to_its_output_gradient():
     zeros = np.zeros((2, 4))
 
     @dataclass(frozen=True)
@@ -184,6 +184,7 @@ def test_a_gradient_that_a_sublayer_keeps_is_not_overwritten():
             return x.copy(), None
 
         def backward(self, p, cache, dy, g, ctx):
+            dy *= 0
             return zeros
 
     def add_branches(x, W):

@@ -144,8 +144,8 @@ def test_depthwise_kernels_match_numpy_for_random_windows(activation, monkeypatc
             depthwise.depthwise_grad_weights(x, dy, win),
         )
 
-    for _ in range(12):
-        kernel, stride, dilation, size = (tuple(rng.integers(1, stop, 2).tolist()) for stop in (8, 4, 3, 30))
+    for limit in (30, 30, 4) * 8:
+        kernel, stride, dilation, size = (tuple(rng.integers(1, stop, 2).tolist()) for stop in (8, 4, 3, limit))
         win = Window(kernel, stride, dilation, tuple(map(tuple, rng.integers(-1, 6, (2, 2)).tolist())))
         if min(win.out_size(size)) > 0:
             x, filters, dy = draw(2, *size, 21), draw(*kernel, 21), draw(2, *win.out_size(size), 21)
