@@ -55,6 +55,7 @@ def test_the_plan_decides_the_reading_tasks_without_a_job(spark):
     before = count_jobs(spark)
     assert count_reading_tasks(income, DataSpec(income.columns[:-1], "income"), 32) == 1
     assert count_reading_tasks(small, SPEC, 32) == 1
+    assert count_reading_tasks(small, SPEC, 32, rows=10**9) == 32
     assert count_reading_tasks(small.repartition(200, "x").orderBy("y"), SPEC, 32) == 1
     assert 1 < count_reading_tasks(numbers(spark, 3 * 10**6), SPEC, 32) < 32
     assert count_reading_tasks(numbers(spark, 10**9), SPEC, 32) == 32

@@ -204,7 +204,9 @@ class SparkSource(Source):
         return get_default_parallelism(self.spark)
 
     def guess_shard_count(self, spec: DataSpec, slots: int) -> int:
-        return parallelism.count_reading_tasks(self.rows, spec, slots)
+        tasks = parallelism.count_reading_tasks(self.rows, spec, slots, rows=self._results.count or 0)
+        # Training is more work than reading, so such a fit would probably regroup the rows to all slots.
+        return slots if 2 * tasks > slots > 2 else tasks
 
     def count_evaluation_tasks(self, info: DataInfo, row_operations: int) -> int:
         spec = info.evaluation_spec

@@ -39,17 +39,18 @@ MAX_WAVES = 20
 TASK_OPERATIONS = 2e10  # of a network, per task
 
 
-def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int) -> int:
+def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int, *, rows: int = 0) -> int:
     """Return how many tasks pay for reading `df`, from 1 to `slots`.
 
-    Only an input whose size Spark cannot estimate, such as an RDD or a join, is probed by a job.
+    Only an input whose size Spark cannot estimate, such as an RDD or a join, is probed by a job. A known number of
+    `rows` corrects the estimate for well-compressed files.
     """
     if slots <= 1 or has_expensive_rows(spec):
         return max(1, slots)
     plan = InputPlan(df, spec.required_columns, spec.shape)
     if slots >= PROBE_SLOTS:
         plan.probe()
-    return round_to_tasks(plan.work, slots)
+    return round_to_tasks(max(plan.work, rows * plan.row_bytes / TASK_ROW_BYTES), slots)
 
 
 def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -> int:
