@@ -39,7 +39,7 @@ class StepMeter:
 
 def _time_steps(step: Any) -> Any:
     def run_step(trainer: Any, epoch: int, index: int) -> Any:
-        record["step_times"].append(time.time())
+        record["steps"] += 1
         if REAL_STEPS and len(record["steps_s"]) == REAL_STEPS:
             trainer.context.run.step += 1
             return trainer.last_result
@@ -62,7 +62,7 @@ def main() -> None:
         set_context(cls, context)
 
     def run_metered_task(*args: Any) -> int:
-        record.update(context=None, steps_s=[], step_times=[])
+        record.update(context=None, steps_s=[], steps=0)
         started = time.process_time()
         code = run_task(*args)
         if (context := record.pop("context")) is not None:

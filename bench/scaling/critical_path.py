@@ -5,7 +5,7 @@ python -m bench.scaling.critical_path [minilm|table|predict ...] [--base COMMIT]
 Each workload is a new application with two executors on this machine, first with a base commit and then with the work
 tree. The critical path is counted in CPU seconds, so it hardly depends on this machine's cores. It is the sum of
 
-- the driver's Python process and JVM, less what they compute beside the steps and within the steps' time;
+- the driver's Python process and JVM, less what they compute while the ranks run, up to the ranks' own time;
 - the busiest slot of each stage, where a task counts its JVM thread and its Python processes, but not its steps.
 
 The network, the disks, the start of the executors and the JVM's compilers are left out. A transformer runs only its
@@ -144,20 +144,22 @@ def _list_parts(folder: Path, samples: list[list[float]], slots: int) -> Iterato
     started_daemons = set()
     hidden_s = 0.0
     for stage, tasks in sorted(stages.items()):
+        tasks.sort(key=lambda task: task["Task Info"]["Launch Time"])
         loads = np.zeros(slots)
         python = [record for task in tasks for record in records[task["Task Info"]["Task ID"]]]
         start_s = max((each["daemon_s"] for each in python if each["daemon"] not in started_daemons), default=0.0)
         started_daemons |= {each["daemon"] for each in python}
         if tasks[0]["Task Info"]["Launch Time"] < 1e3 * times[0]:
             continue
-        for task in sorted(tasks, key=lambda task: task["Task Info"]["Launch Time"]):
+        for task in tasks:
             metrics = task["Task Metrics"]
             jvm_s = (metrics["Executor CPU Time"] + metrics["Executor Deserialize CPU Time"]) / 1e9
             own = records[task["Task Info"]["Task ID"]]
             loads[loads.argmin()] += jvm_s + sum(each["cpu_s"] - _sum_steps_s(each["steps_s"]) for each in own)
         if rank := next((each for each in python if each["steps_s"]), None):
-            first, last = np.interp([rank["step_times"][0], rank["step_times"][-1]], times, driver_s)
-            hidden_s += min(last - first, len(rank["step_times"]) * statistics.median(rank["steps_s"]))
+            period = tasks[0]["Task Info"]["Launch Time"], max(task["Task Info"]["Finish Time"] for task in tasks)
+            first, last = np.interp(np.divide(period, 1e3), times, driver_s)
+            hidden_s += min(last - first, loads.max() + rank["steps"] * statistics.median(rank["steps_s"]))
         yield f"stage {stage}: {len(tasks)} tasks, {len(python)} in Python", start_s + loads.max()
     yield "driver", driver_s[-1] - driver_s[0] - hidden_s
 
