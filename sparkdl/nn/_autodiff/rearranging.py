@@ -99,10 +99,9 @@ def _split(function: Any, x: Any, indices_or_sections: Any, axis: int = 0) -> li
     # The gradient gets the memory order of x, so that undoing an earlier transpose and reshape copies nothing.
     order = tuple(sorted(range(x.ndim), key=lambda i: -abs(x.value.strides[i])))
     shape = [x.shape[i] for i in order]
-    dtype = x.dtype
 
     def join(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
-        dx = np.empty(shape, dtype).transpose(invert_permutation(order))
+        dx = np.empty(shape, next(dy.dtype for dy in dys if dy is not None)).transpose(invert_permutation(order))
         for part, dy in zip(function(dx, indices_or_sections, axis), dys, strict=True):
             part[...] = 0 if dy is None else dy
         return [dx]

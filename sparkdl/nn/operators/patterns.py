@@ -48,26 +48,25 @@ def replace_patterns(steps: Sequence[Step], results: Sequence[str]) -> tuple[Ste
     """Replace each subgraph that matches one of the `RULES` by its fused operator, and drop the unused steps."""
     # A value with another reader would be computed twice.
     uses = Counter([*results, *(name for step in steps for name in iter_references(step.args))])
-    inner = {step.name: step for step in steps if uses[step.name] == 1}
     merged = {step.name: step for step in steps}
     for step in steps:
-        _merge_into_batch_norm(step, inner, merged)
-    inner = {name: merged[name] for name in inner}
+        _merge_into_batch_norm(step, uses, merged)
+    inner = {name: step for name, step in merged.items() if uses[name] == 1}
     replaced = tuple(_replace_step(step, inner) for step in merged.values())
     if all(new is old for new, old in zip(replaced, steps, strict=True)):
         return replaced
     return remove_unused_steps(replaced, results)
 
 
-def _merge_into_batch_norm(step: Step, inner: Mapping[str, Step], steps: dict[str, Step]) -> None:
+def _merge_into_batch_norm(step: Step, uses: Mapping[str, int], steps: dict[str, Step]) -> None:
     """If a step is the only reader of a batch normalization and activates it, merge the two in `steps`, in place."""
     is_relu6 = step.operator == "hardtanh" and tuple(step.args[1:]) == (0, 6)
     activation = "relu6" if is_relu6 else ACTIVATIONS.get(step.operator)
-    output = None if activation is None else inner.get(step.args[0][1:])
-    if output is None or (output.operator, *output.args[1:]) != ("getitem", 0):
+    output = steps.get(step.args[0][1:]) if activation else None
+    if output is None or uses[output.name] > 1 or (output.operator, *output.args[1:]) != ("getitem", 0):
         return
     norm = steps.get(output.args[0][1:])
-    if norm is not None and norm.operator == "batch_norm" and norm.args[5] and not norm.args[8]:
+    if norm is not None and norm.operator == "batch_norm" and not norm.args[8]:
         steps[norm.name] = Step(norm.name, "activated_batch_norm", (norm.args, activation))
         steps[step.name] = replace(output, name=step.name)
 

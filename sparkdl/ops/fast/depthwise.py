@@ -96,9 +96,9 @@ def _filter_images(
     """Write the filtered images to y. `columns` holds the left padding, the spacing, the stride and the dilation."""
     planes = _allocate_planes(x, win, columns, y.shape[2])
     bias = np.zeros(x.shape[3], x.dtype) if bias is None else np.ascontiguousarray(bias, x.dtype)
-    x = np.ascontiguousarray(x)
+    x, filters = map(np.ascontiguousarray, (x, filters))
     kind = FUSED_ACTIVATIONS.index(activation)
-    _apply_filters(x, np.ascontiguousarray(filters), bias, kind, rows, np.array(columns, np.int64), planes, y)
+    _apply_filters(x, filters, bias, kind, rows, np.array(columns, np.int64), planes, y)
 
 
 def _allocate_planes(x: Array, win: Window, columns: Any, out_width: int) -> Array:

@@ -220,13 +220,13 @@ def _sum_output_gradients(x: Real2, dy: Real2, coefficients: Real2, activation: 
 
     The rows of `coefficients` are mean, scale and shift.
     """
-    (rows, c), zero = x.shape, fill_vector(x, 0)
+    rows, c = x.shape
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
             mean = _load_simd_vector(coefficients, 0, k)
             scale = _load_simd_vector(coefficients, 1, k)
             shift = _load_simd_vector(coefficients, 2, k)
-            total, weighted = zero, zero
+            total = weighted = fill_vector(x, 0)
             upcoming = _locate_next_block(stop, k, c)
             for r in range(max(0, stop - ROWS), stop):
                 upcoming -= count_lanes(x)

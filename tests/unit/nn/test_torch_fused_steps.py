@@ -92,6 +92,10 @@ FUSED = {
     "gate_by_silu of broadcast values": (Function(lambda x, w: w * F.silu(x), (5,)), (3, 5)),
     "gate_by_silu of constant values": (Function(lambda x: x.detach().cos() * F.silu(x)), (3, 5)),
     "activated_batch_norm in branches with one gradient": (Function(add_branches, (5,)), (5, 7)),
+    "activated_batch_norm with fixed statistics": (
+        Function(lambda x, w: F.hardswish(F.batch_norm(x, torch.ones(5), torch.ones(5) / 9, w + 1, w)), (5,)),
+        (5, 7),
+    ),
     "gather_log_softmax": (Function(pick), (37,)),
     "gather_log_softmax of two classes": (Function(lambda x: pick(x, count=2)), (37,)),
     "gather_log_softmax along another axis": (Function(lambda x: pick(x, dim=2)), (4, 5)),
