@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.autoconfig import inference
@@ -14,6 +15,7 @@ from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
+from sparkdl.data.names import list_unused
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import SEGMENTATION, TAGGING
@@ -82,5 +84,7 @@ def open_training_data(spark: SparkSession | None, data: DataConfig, given: Sele
         from sparkdl.data.spark.hadoop_fs import to_spark_url
 
         url = to_spark_url(path, spark)
-        rows = read_files(spark, url, data.format, data.options, expected_columns=data.spec.label_columns, _tags=tags)
+        labels = data.spec.label_columns
+        unused = partial(list_unused, labels, given.features, given.exclude)
+        rows = read_files(spark, url, data.format, data.options, expected_columns=labels, _tags=tags, _unused=unused)
     return open_source(rows).open_candidates(replace(data.spec, text=()), given.features, given.exclude, tags)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, TypeVar
 
@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from sparkdl.data.schema import require_columns_exactly_once
 
 Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
+ListUnused = Callable[[Sequence[str]], Collection[str]]  # all column names -> those that need no type
 
 
 def match_column_name_case(columns: Sequence[str], reference_names: Iterable[str], case_sensitive: bool) -> list[str]:
@@ -88,6 +89,16 @@ def select_sources(columns: Collection[str], names: Iterable[str]) -> list[str]:
     absent = (name.replace("`", "").lower().split(".") for name in wanted.difference(columns))
     prefixes = {prefix for parts in absent for prefix in accumulate(parts, "{}.{}".format)}
     return [column for column in columns if column in wanted or column.lower() in prefixes]
+
+
+def list_unused(
+    labels: Sequence[str], features: Sequence[str], excluded: Sequence[str], columns: Sequence[str]
+) -> set[str]:
+    """Return the `columns` that hold no label and no possible feature. Without `features`, any column is possible."""
+    spellings = zip(columns, match_column_name_case(columns, excluded, False), strict=True)
+    others = {column for column, spelled in spellings if features or spelled in excluded}
+    fields = [name for name in excluded if "." in name and name not in columns]  # whose struct is needed to find them
+    return others - {*select_sources(columns, [*labels, *features, *fields])}
 
 
 def unify_spellings(files: Collection[Sequence[str]]) -> dict[str, str]:

@@ -239,7 +239,7 @@ def plan(
     """
     config = config if isinstance(config, Config) else load(config)
     source = open_source(config.data.train if data is None else data, config.data.spec)
-    spark = get_session(source.data)
+    spark = get_session(source)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
     fit = _describe_fit(config, source, valid)

@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import SparkSession
 
 from sparkdl.backends.rendezvous import select_interface_toward_driver
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, MeasuredNetworkSpeeds, NetworkLinkConfig
+from sparkdl.data.source.opening import open_source
 from sparkdl.doctor.checks import find_min_task_memory
 from sparkdl.doctor.network import NetworkProbeResult
 from sparkdl.errors import ConfigError, TrainingError
@@ -140,8 +141,7 @@ def _run_empty_task(partition: Iterable[int]) -> Iterator[int]:
 
 def get_session(data: Any) -> SparkSession | None:
     """Return a Spark DataFrame's session, or None for other data. Raise ConfigError for Spark Connect."""
-    if not isinstance(data, DataFrame):
-        return None
-    if is_connect_session(data.sparkSession):
+    spark: SparkSession | None = open_source(data).spark
+    if spark is not None and is_connect_session(spark):
         raise ConfigError("Planning cannot benchmark a cluster over Spark Connect. Use `sparkdl submit plan` instead.")
-    return data.sparkSession
+    return spark

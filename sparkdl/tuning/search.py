@@ -28,8 +28,8 @@ from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.dataset import choose_inference
 from sparkdl.api.training.presets import Preset
-from sparkdl.api.training.request import resolve_spec
-from sparkdl.api.training.resume import find_starting_point
+from sparkdl.api.training.request import FitRequest, resolve_spec
+from sparkdl.api.training.resume import StartingPoint, find_starting_point
 from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
@@ -41,6 +41,7 @@ from sparkdl.config.settings import REVISION, flatten_settings, get_revision
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.source.opening import open_source
+from sparkdl.defaults.columns import Inference
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
@@ -76,10 +77,10 @@ log = logging.getLogger(__name__)
 
 MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
-INFERS_KINDS = "data.infers_kinds"  # a saved setting, which searches of earlier releases lack
-MARKS_AMBIGUOUS = "data.marks_ambiguous"  # likewise
-READS_UNITS = "data.reads_units"  # likewise
-ADDS_STATISTICS = "data.adds_statistics"  # likewise
+# The saved settings, which searches of earlier releases lack, with their fields in `Inference`.
+INFERENCE_KEYS = {
+    f"data.{name}": name for name in ("infers_kinds", "marks_ambiguous", "reads_units", "adds_statistics")
+}
 FOLLOWS_FIT = "tune.follows_fit"  # likewise
 
 
@@ -274,36 +275,13 @@ def run_search(
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         saved = read_search_settings(files, folder)
         start = replace(start, revision=get_revision(saved))
-        follows_fit = saved.get(FOLLOWS_FIT, not saved)
-        inference = choose_inference(request)
-        if saved:  # a journal keeps its columns and its validation split
-            inference = inference._replace(
-                infers_kinds=saved.get(INFERS_KINDS, False),
-                marks_ambiguous=saved.get(MARKS_AMBIGUOUS, False),
-                reads_units=saved.get(READS_UNITS, False),
-                adds_statistics=saved.get(ADDS_STATISTICS, False),
-            )
+        inference = _choose_shared_inference(request, tune, start, saved)
         settings = share_version(settings, tune, request, start, saved)
-        varies_model = bool({"model", "model.name"} & {*tune.space.distributions})
-        shard_cache = ShardCache(
-            source,
-            request.valid,
-            request.classes,
-            start,
-            tune.workers,
-            master,
-            detect_text=inference.detects_text and not varies_model,
-            infer_kinds=inference.infers_kinds,
-            marks_ambiguous=inference.marks_ambiguous,
-            reads_units=inference.reads_units,
-            choose_holdout=inference.chooses_holdout and follows_fit,
-            precision=request.settings.training.precision,
-            adds_statistics=inference.adds_statistics and not varies_model,
-            recipe=request.recipe,
-        )
-        stack.enter_context(shard_cache)
+        shard_cache = stack.enter_context(ShardCache(request, start, inference, tune.workers, master))
         patterns = (freeze,) if isinstance(freeze, str) else tuple(freeze)
-        trials = TrialFactory(settings, tune, shard_cache, start, free, patterns, follows_fit=follows_fit)
+        trials = TrialFactory(
+            settings, tune, shard_cache, start, free, patterns, follows_fit=saved.get(FOLLOWS_FIT, not saved)
+        )
         info = _prepare_data(trials)
         journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)
@@ -332,6 +310,22 @@ def run_search(
     if result is None:
         raise KeyboardInterrupt
     return result
+
+
+def _choose_shared_inference(
+    request: FitRequest, tune: TuneConfig, start: StartingPoint, saved: Mapping[str, Any]
+) -> Inference:
+    """Choose what all trials infer from the data. The `saved` settings of a journal keep its columns and its split."""
+    inference = choose_inference(request)
+    if saved:
+        inference = inference._replace(**{name: saved.get(key, False) for key, name in INFERENCE_KEYS.items()})
+    if {"model", "model.name"} & {*tune.space.distributions}:
+        inference = inference._replace(detects_text=False, adds_statistics=False)
+    return inference._replace(
+        infers_kinds=inference.infers_kinds and start.is_from_scratch,
+        chooses_holdout=inference.chooses_holdout and saved.get(FOLLOWS_FIT, not saved),
+        has_monitored_metric=True,
+    )
 
 
 def _create_trial_thread(spark: SparkSession | None, target: Callable[[], None], name: str) -> Thread:
@@ -378,10 +372,7 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "tune.ensemble": trial_factory.tune.ensemble,
         "data.rows": info.checksum,
         REVISION: trial_factory.start.revision,
-        INFERS_KINDS: trial_factory.shard_cache.infers_kinds,
-        MARKS_AMBIGUOUS: trial_factory.shard_cache.marks_ambiguous,
-        READS_UNITS: trial_factory.shard_cache.reads_units,
-        ADDS_STATISTICS: trial_factory.shard_cache.adds_statistics,
+        **{key: getattr(trial_factory.shard_cache.inference, name) for key, name in INFERENCE_KEYS.items()},
         FOLLOWS_FIT: trial_factory.follows_fit,
     }
     limits = {f"tune.{name}": limit for name, limit in trial_factory._limits.limits.items()}

@@ -181,13 +181,13 @@ class TrialFactory:
         # A named network must train like its descendants, which are lists of layers.
         if isinstance(self.tune.sampler, Evolution):
             fit_settings = replace(fit_settings, training=replace(training, recipe=bool(training.recipe)))
-        cache = self.shard_cache
+        shared = self.shard_cache.request
         request = resolve_arguments(
-            cache.data,
+            shared.data,
             settings.data,
             fit_settings,
-            valid=cache.valid,
-            classes=cache.classes,
+            valid=shared.valid,
+            classes=shared.classes,
             strategy=settings.strategy if self.follows_fit or self.tune.workers > 1 else Auto(),
             freeze=self.frozen,
             workers=self.tune.workers,

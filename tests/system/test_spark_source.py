@@ -2,6 +2,7 @@
 
 import uuid
 from contextlib import contextmanager
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from sparkdl.ml import NeuralNetworkClassifier
 from sparkdl.tuning import distill
 from sparkdl.versions import to_arrow
 
+ZONE = "spark.sql.session.timeZone"
 COLUMNS = ["id % 7 / 7 x", "concat('shop ', chr(97 + id % 3)) shop", "id % 2 y", "id / 3 price"]
 UNREADABLE = ["CAST(raise_error(concat('evaluated ', id)) AS STRING) failing", "make_interval(1, 2) unsupported"]
 
@@ -72,17 +74,19 @@ def test_unused_columns_are_not_evaluated(spark):
     ],
 )
 def test_inference_shares_its_sample_and_its_count(spark, rows, label, expected):
-    df = spark.range(rows, numPartitions=1).selectExpr(*COLUMNS).repartition(2).localCheckpoint()
-    df = df if rows > 1000 else df.coalesce(1)
+    df = spark.range(rows, numPartitions=1).selectExpr(*COLUMNS)
     with count_jobs(spark) as jobs:
         spec = run_until_the_shards(sparkdl.fit, df, label=label)
     assert len(spec.features) == 3
-    assert 1 <= len(jobs) <= expected
+    assert 1 <= len(jobs) <= expected  # without adaptive execution, two stages are one job
 
 
-def test_the_sample_equals_the_first_rows_as_arrow_data(spark):
+def test_the_sample_equals_the_first_rows_as_arrow_data(spark, request):
+    request.addfinalizer(partial(spark.conf.set, ZONE, spark.conf.get(ZONE)))
+    spark.conf.set(ZONE, "Europe/Berlin")  # where one of the local times does not exist
     values = ["true", "1Y", "1S", "1", "id", "float('NaN')", "0.1D", "1.25BD", "'é'", "X'00FF'", "NULL"]
     values += ["DATE'0001-01-01'", "TIMESTAMP'9999-12-31 23:59:59.999999'"]
+    values += ["TIMESTAMP_NTZ'2024-03-31 02:30:59.000001'", "TIMESTAMP_NTZ'1500-01-01 23:59:01.5'"]
     df = spark.range(2).selectExpr(*(f"IF(id = 0, NULL, {value}) `v.{i}`" for i, value in enumerate(values)))
     sample = open_source(df).read_sample(df.columns)
     expected = to_arrow(df)

@@ -42,7 +42,7 @@ from sparkdl.data.tabular.string_columns import (
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text_labels import find_label_unit
-from sparkdl.defaults.columns import fill_identifier_defaults, may_detect_text
+from sparkdl.defaults.columns import Inference, fill_identifier_defaults, may_detect_text
 from sparkdl.defaults.sources import Source as RuleSource
 
 log = logging.getLogger(__name__)
@@ -52,22 +52,18 @@ INFERRED = RuleSource("inferred from the rows", __name__)
 
 
 def infer_column_kinds(
-    spec: DataSpec,
-    source: Source,
-    *,
-    marks_ambiguous: bool,
-    possible_codes: Collection[str] = (),
-    reads_units: bool = False,
+    spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]
 ) -> DataSpec:
     """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent.
 
-    With `marks_ambiguous`, each column whose kind is a guess is added to `DataSpec.ambiguous`, as are
-    `possible_codes`. See `Inference` for `reads_units`.
+    With `inference.marks_ambiguous`, each column whose kind is a guess is added to `DataSpec.ambiguous`, as are
+    `possible_codes`.
     """
     if spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none":
         return spec
+    marks_ambiguous = inference.marks_ambiguous
     fields = source.get_fields([name for name in spec.features if name not in (*spec.columns, *spec.text)])
-    if reads_units and not spec.standardize:
+    if inference.reads_units and not spec.standardize:
         periods = {f.name: _describe_periods(get_period(f)) for f in fields if get_period(f)}
         spec = replace(spec, columns={**spec.columns, **periods})
         fields = [f for f in fields if f.name not in periods]
@@ -88,7 +84,7 @@ def infer_column_kinds(
     if marks_ambiguous:
         guessed.update(name for name in strings if holds_padded_integers(name, sample[name], spec.missing))
     texts = {name: sample[name] for name in strings}
-    for name, kind in _guess_string_kinds(spec, source, texts, marks_ambiguous, reads_units):
+    for name, kind in _guess_string_kinds(spec, source, texts, marks_ambiguous, inference.reads_units):
         guessed.add(name)
         kinds |= {} if kind is None else {name: kind}
     ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]

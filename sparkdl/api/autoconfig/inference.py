@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
@@ -135,6 +136,9 @@ def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selecti
     # An earlier release may have read prices as classes.
     family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
     batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)
-    if pa.types.is_floating(label.type) and (fractions := [y for y in label.drop_null().to_pylist() if y % 1 > 0]):
-        batches = [fractions]  # which imply regression, whatever the other rows hold
+    sampled = label.drop_null().to_pylist() if is_number(dtype) else []
+    if pa.types.is_boolean(dtype) and len(spec.label_columns) == 1:
+        batches = ()
+    elif pa.types.is_integer(dtype) or any(value % 1 > 0 for value in sampled):
+        batches = itertools.chain([sampled], batches)  # which may imply regression, whatever the other rows hold
     return infer_task(spec, dtype, batches, family, count_rows=count)

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, cast
 
 from sparkdl._counting import show_count
-from sparkdl._typing import Label
 from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.encodings import (
     INFERRED,
@@ -26,9 +25,8 @@ from sparkdl.api.autoconfig.encodings import (
 )
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import broadcast, create_backend, select_splits
-from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows
-from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES, choose_input_recipe
 from sparkdl.api.training.recipes.selection import flatten_network
 from sparkdl.api.training.request import FitRequest
@@ -38,9 +36,8 @@ from sparkdl.api.training.workers import Cluster, describe_cluster
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.comm import TransportOptions
-from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import Settings, flatten_settings
-from sparkdl.data import DataInfo, DataSpec, Placement
+from sparkdl.data import DataSpec, Placement
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.label_kinds.selection import get_label_kind
@@ -116,20 +113,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             versioned = apply_version(prepared, request, start)
             decisions = explain_preparation(request, prepared, start)
             inference = choose_inference(request)
-            source, spec = open_examples(
-                request.data,
-                request.valid,
-                versioned,
-                start,
-                request.classes,
-                inference,
-                stack,
-                request.encoding,
-                precision=request.settings.training.precision,
-                hints=request.hints,
-                decisions=decisions,
-                recipe=request.recipe,
-            )
+            source, spec = open_examples(request, versioned, start, inference, stack, decisions)
             if _may_hold_out(request, spec, start):
                 spec = networks.fill_validation(spec, source.count_rows)
                 decisions.append(Decision(networks.SOURCE, {"data": spec}))
@@ -142,12 +126,19 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             with ExitStack() as written:
                 with _count_embedded_rows(source, spec):
                     shards = written.enter_context(source.write_shards(spec, placement, broadcast))
-                add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
-                mark_later_rows(shards, backend, start, inference.adds_statistics)
-                if request.encoding is None and not request.hints.is_scaled:
-                    request.recipe.profile_inputs(shards, backend)
+                add_statistics(request, shards, backend, start, inference)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
+
+
+def add_statistics(
+    request: FitRequest, shards: Shards, backend: Backend, start: StartingPoint, inference: Inference
+) -> None:
+    """Add to `shards.info` the statistics that are computed from the written shards, in place."""
+    add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
+    mark_later_rows(shards, backend, start, inference.adds_statistics)
+    if request.encoding is None and not request.hints.is_scaled:
+        request.recipe.profile_inputs(shards, backend)
 
 
 def _count_embedded_rows(source: Source, spec: DataSpec) -> AbstractContextManager[None]:
@@ -252,62 +243,53 @@ def choose_inference(request: FitRequest) -> Inference:
 
 
 def open_examples(
-    data: Source,
-    valid: Source | None,
+    request: FitRequest,
     prepared: DataSpec,
     start: StartingPoint,
-    classes: Sequence[Label] | None,
     inference: Inference,
     stack: ExitStack,
-    encoding: DataInfo | None = None,
-    *,
-    precision: Precision = "float32",
-    hints: ColumnHints = NO_HINTS,
-    decisions: list[Decision] | None = None,
-    recipe: Recipe | None = None,
+    decisions: list[Decision],
 ) -> tuple[Source, DataSpec]:
     """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
 
-    They are valid until `stack` is closed. Frozen encoders compute in `precision`. The changes to the spec are
-    appended to `decisions`. The `recipe` describes images and lists.
+    They are valid until `stack` is closed. The changes to the spec are appended to `decisions`.
     """
+    precision = request.settings.training.precision
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
-    if encoding is not None:
-        encoding = set_encoder_precision(encoding, precision)
+    encoding = request.encoding and set_encoder_precision(request.encoding, precision)
     task = choose_task(prepared, None).with_revision(start.revision)
-    rows = stack.enter_context(task.hold_rows(task.open_frame(data.data)))
+    rows = stack.enter_context(task.hold_rows(task.open_frame(request.data.data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
     loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
     spec = loaded.with_version_of(prepared)
     fitted = choose_task(spec, None)
-    labels = encoding.labels if encoding else start.merge_class_labels(classes)
+    labels = encoding.labels if encoding else start.merge_class_labels(request.classes)
     source = select_splits(
-        reopen(data, fitted.make_fit_examples(rows, spec)),
-        None if valid is None else fitted.make_examples(valid.data, spec),
-        expect_image_files(spec) if recipe is not None and recipe.takes_images(spec) else spec,
+        reopen(request.data, fitted.make_fit_examples(rows, spec)),
+        request.valid and fitted.make_examples(request.valid.data, spec),
+        expect_image_files(spec) if request.recipe.takes_images(spec) else spec,
         encoding or start.known,
         labels=labels,
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
-        value_counts=hints.value_counts,
+        value_counts=request.hints.value_counts,
     )
-    shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known, hints)
+    shaped = spec if encoding else request.recipe.describe_arrays(spec, source, start.known, request.hints)
     if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
         shaped = IMAGE_RULES["cropping"](shaped, start.known)
     shaped = get_label_kind(shaped).add_names(shaped, labels, source.read_schema)
-    inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, hints)
+    inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, request.hints)
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)
-    if decisions is not None:
-        decisions += [
-            Decision(INFERRED, {"data": described.with_version_of(prepared)}),
-            Decision(INFERRED if start.known is None else STORED_MODEL, {"data": spec}),
-            Decision(INFERRED, {"data": replace(inferred, valid_fraction=spec.valid_fraction)}),
-            Decision(choose_input_recipe(inferred).name_rule(inferred), {"data": inferred}),
-            Decision(holdout.SOURCE, {"data": capped}),
-            Decision(CHECKPOINT, {"data": final}),
-        ]
+    decisions += [
+        Decision(INFERRED, {"data": described.with_version_of(prepared)}),
+        Decision(INFERRED if start.known is None else STORED_MODEL, {"data": spec}),
+        Decision(INFERRED, {"data": replace(inferred, valid_fraction=spec.valid_fraction)}),
+        Decision(choose_input_recipe(inferred).name_rule(inferred), {"data": inferred}),
+        Decision(holdout.SOURCE, {"data": capped}),
+        Decision(CHECKPOINT, {"data": final}),
+    ]
     return source, _split_by_time(final, source) if final.valid_time and final.valid_fraction else final
 
 
@@ -322,13 +304,7 @@ def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
 def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:
     spec = infer_label_unit(spec, source)
     if is_new and inference.infers_kinds:
-        spec = infer_column_kinds(
-            spec,
-            source,
-            marks_ambiguous=inference.marks_ambiguous,
-            possible_codes=hints.possible_codes,
-            reads_units=inference.reads_units,
-        )
+        spec = infer_column_kinds(spec, source, inference, hints.possible_codes)
     if is_new and inference.detects_text:
         warn_of_undeclared_numbers(spec, source)
     spec = adapt_spec_to_text_columns(

@@ -54,7 +54,6 @@ class FitProgressDisplay:
         callbacks: Sequence[Callback],
         training: Training | None,
         name: str,
-        *,
         network: str = "",
         choices: Sequence[str] = (),
     ) -> None:

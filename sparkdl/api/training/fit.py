@@ -16,7 +16,7 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl._hints import explain_unsupported_keywords
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.short_form import GivenArguments, complete_call
+from sparkdl.api.autoconfig.short_form import Call, GivenArguments, complete_call
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
@@ -26,10 +26,8 @@ from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.display import FitProgressDisplay, title_network
 from sparkdl.api.training.execution import Outcome, train
 from sparkdl.api.training.finishing import awaits_refit
-from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.keywords import (
     ARGUMENT_HINTS,
-    accept_separate_labels,
     merge_learning_rate,
     merge_training,
 )
@@ -51,8 +49,8 @@ from sparkdl.backends import Backend
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataSpec
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.source.array_pairs import accept_separate_labels
 from sparkdl.data.source.opening import open_source
-from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
@@ -251,16 +249,10 @@ def fit(
             "the LightningModule as the network instead"
         )
     model = run_fit(
-        call.data,
-        call.spec,
+        call,
         FitSettings(call.net, call.loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
-        valid=call.valid,
-        test=call.test,
         on_start=on_start,
         on_interrupt=on_interrupt,
-        hints=call.hints,
-        earlier=call.decisions,
-        choices=call.choices,
         classes=classes,
         strategy=strategy,
         checkpoints=checkpoints,
@@ -273,29 +265,22 @@ def fit(
 
 
 def run_fit(
-    data: Any,
-    spec: DataSpec,
+    call: Call,
     settings: FitSettings,
     *,
-    valid: Any,
     on_start: Callable[[FitSpec], None] | None,
     on_interrupt: OnInterrupt,
-    test: Any = None,
-    hints: ColumnHints = NO_HINTS,
-    earlier: Sequence[Decision] = (),
-    choices: Sequence[str] = (),
     **options: Any,
 ) -> TrainedModel:
-    """Run the steps of `fit` after its omitted arguments have been inferred.
+    """Write the shards, plan and train, after the omitted arguments of `fit` have been inferred.
 
-    `options` are passed to `resolve_arguments`. The decisions in `earlier` are recorded before those of the arguments.
-    `choices` are lines that report the inferred settings. The model's metrics on the `test` rows are shown at the end.
+    `options` are passed to `resolve_arguments`. The model's metrics on the test rows of `call` are shown at the end.
     """
-    source = open_source(data, spec)
-    valid = None if valid is None else open_source(valid, spec)
-    display = FitProgressDisplay(
-        settings.callbacks, settings.training, name_fit(spec), network=title_network(settings.net), choices=choices
-    )
+    spec = call.spec
+    source = open_source(call.data, spec)
+    valid = None if call.valid is None else open_source(call.valid, spec)
+    network = title_network(settings.net)
+    display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec), network, call.choices)
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:
         # This fit made the import, and `run` has the weights now. A second stage starts from them again.
@@ -309,10 +294,10 @@ def run_fit(
     def resolve(**others: Any) -> FitRequest:
         shown = replace(settings, callbacks=display.callbacks)
         resolved = resolve_arguments(source, spec, shown, valid=valid, **options, **others)
-        return replace(resolved, hints=hints, decisions=[*earlier, *resolved.decisions])
+        return replace(resolved, hints=call.hints, decisions=[*call.decisions, *resolved.decisions])
 
     with warn_of_earlier_result(), source.supervise() as stop:
-        options["knows_task"] = bool(hints.profiles)
+        options["knows_task"] = bool(call.hints.profiles)
         request = resolve()
         warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display, warn_once():
@@ -327,8 +312,8 @@ def run_fit(
                 train(plan, dataset, outcome, announce)
             refit_on_all_rows(request, plan, outcome)
             display.show_outcome(outcome.model)
-            if test is not None and outcome.model.stop_reason != INTERRUPTED:
-                display.show_test(outcome.model, test)
+            if call.test is not None and outcome.model.stop_reason != INTERRUPTED:
+                display.show_test(outcome.model, call.test)
             outcome.model = replace(outcome.model, record=display.collector.to_json_or_none())
     _warn_untrained_and_propagate_stop(outcome.model, outcome.run, request.checkpoints, stop, on_interrupt)
     return outcome.model

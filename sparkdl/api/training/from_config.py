@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from typing import Any
 
+from sparkdl.api.autoconfig.short_form import Call
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.fit import run_fit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
@@ -13,6 +14,7 @@ from sparkdl.api.training.request import list_given_values, resolve_spec
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_training_options
 from sparkdl.config import Config
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import list_guesses
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.train import Callback, FitSpec
@@ -44,7 +46,6 @@ def fit_from_config(
     settings = build_fit_settings(config)
     configured = Decision(USER, list_given_values(spec, settings, config.strategy, section.workers))
     arguments: dict[str, Any] = {
-        "valid": valid,
         "classes": config.data.classes,
         "strategy": config.strategy,
         "callbacks": [*settings.callbacks, *callbacks],
@@ -60,7 +61,9 @@ def fit_from_config(
     spec = resolve_spec(arguments.pop("spec", spec))
     settings = replace(settings, **{f.name: arguments.pop(f.name) for f in fields(settings) if f.name in arguments})
     settings = replace(settings, training=resolve_training_options(settings.training, arguments.pop("effort", None)))
-    return run_fit(rows, spec, settings, hints=hints, earlier=[configured], source=source, **arguments)
+    valid = arguments.pop("valid", valid)
+    call = Call(open_source(rows), settings.net, spec, settings.loss, hints, [configured], valid=valid)
+    return run_fit(call, settings, source=source, **arguments)
 
 
 def build_fit_settings(config: Config) -> FitSettings:

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import fields
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT, spell_hints
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
 from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
 from sparkdl.data import DataSpec
-from sparkdl.data.source.array_pairs import is_array_pair
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.errors import ConfigError
 from sparkdl.train import Training
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # Keywords that `fit` takes in other frameworks, and where they belong here.
 ARGUMENT_HINTS = {
@@ -55,18 +50,6 @@ ARGUMENT_HINTS = {
     "momentum": 'optimizer={"name": "sgd", "momentum": ...}',
     "shuffle": "the call without it, because every epoch shuffles the rows",
 }
-
-
-def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:
-    """Make `function(x, y, ...)` mean `function((x, y), ...)` if both are arrays, as in scikit-learn and Keras."""
-
-    @functools.wraps(function)
-    def call_with_pair(*args: Any, **kwargs: Any) -> R:
-        if is_array_pair(args[:2]):
-            args = (args[:2], *args[2:])
-        return function(*args, **kwargs)
-
-    return call_with_pair
 
 
 def merge_training(training: Training | Mapping[str, Any] | None, **keywords: int | None) -> Training:

@@ -15,7 +15,6 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl._typing import Array
-from sparkdl.api import sources
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher
@@ -30,6 +29,7 @@ from sparkdl.data import DataInfo, DataSpec, ShardHandle
 from sparkdl.data.conventions.chats import awaits_answer, parse_chat
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
+from sparkdl.data.source import base
 from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
@@ -57,7 +57,7 @@ FORMAT_ROWS = 100
 MOST_ROWS = 0.9  # share of the prompts that must await an answer in a column of chats
 
 
-def choose_prompt_format(spec: DataSpec, source: sources.Source) -> DataSpec:
+def choose_prompt_format(spec: DataSpec, source: base.Source) -> DataSpec:
     """Return the spec with one reading for all strings of a new model, if its first rows leave a choice."""
     kind = get_chat_kind(spec)
     if kind.prompt_format != "auto":

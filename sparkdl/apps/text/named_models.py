@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from sparkdl.api import sources
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe
@@ -21,6 +20,7 @@ from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.source import base
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
@@ -86,7 +86,7 @@ class NamedModelRecipe(AdapterRecipe):
         return self.preset.apply_preprocessing_defaults(spec, has_validation_set)
 
     def describe_arrays(
-        self, spec: DataSpec, source: sources.Source, known: DataInfo | None, hints: ColumnHints
+        self, spec: DataSpec, source: base.Source, known: DataInfo | None, hints: ColumnHints
     ) -> DataSpec:
         return choose_prompt_format(spec, source) if spec.has_answers and known is None else spec
 

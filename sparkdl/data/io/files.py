@@ -18,6 +18,7 @@ from pyarrow import fs
 from sparkdl._text import format_suggestion
 from sparkdl.credentials import redact
 from sparkdl.data.conventions.tag_names import add_tag_names
+from sparkdl.data.conventions.word_rows import list_sentence_names
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import decoding, image_files
 from sparkdl.data.io import options as reader_options
@@ -39,6 +40,7 @@ from sparkdl.data.layouts.matching import Listing
 from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.ml_attributes import METADATA_KEY, add_footer_metadata, compare_ml_attributes
 from sparkdl.data.names import (
+    ListUnused,
     match_batch,
     match_column_name_case,
     resolve_names,
@@ -196,7 +198,7 @@ def open_file_dataset(
     text_columns: Collection[str] = (),
     _copies: CopyTarget | None = None,
     _tags: TagRequest | None = None,
-    _unused: Callable[[Sequence[str]], Collection[str]] = lambda names: (),
+    _unused: ListUnused | None = None,
 ) -> FileDataset:
     """List the data files at a path and determine their schema. Text files are scanned completely.
 
@@ -244,6 +246,7 @@ def open_file_dataset(
         text_columns=text_columns,
         _copies=_copies,
         _tags=_tags,
+        _unused=_unused,
     )
     _check_readable_without_spark(reader, options)
     name = redact(os.fspath(source))
@@ -500,7 +503,7 @@ def _open_columnar_files(
     partitions: Mapping[str, pa.DataType],
     read_schema: Callable[[DataFile], pa.Schema],
     read_batches: Callable[[DataFile, Sequence[str]], Iterator[pa.RecordBatch]],
-    list_unused: Callable[[Sequence[str]], Collection[str]],
+    list_unused: ListUnused | None,
 ) -> FileDataset:
     """Merge the schemas of the files. Unused columns get the null type, so their types may differ between files."""
 
@@ -515,7 +518,8 @@ def _open_columnar_files(
     names = list(dict.fromkeys(spellings))
     positions = {name.lower(): i for i, name in enumerate(names)}
     wanted = sorted(dict.fromkeys(names if columns is None else columns), key=lambda n: positions.get(n.lower(), -1))
-    known = {**dict.fromkeys(list_unused(names), pa.null()), **partitions}
+    unused = {*list_unused(names)} - {*list_sentence_names(names)} if list_unused else ()
+    known = {**dict.fromkeys(unused, pa.null()), **partitions}
     fields = _merge_fields(distinct, [name for name in wanted if name not in known], columns is not None)
     fields |= {name: pa.field(name, kind) for name, kind in known.items()}
     schema = pa.schema([fields[name] for name in wanted if name in fields])

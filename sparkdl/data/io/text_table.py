@@ -38,7 +38,7 @@ from sparkdl.data.io.sentences import TagRequest, detect_sentences, parse_senten
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.names import select_sources, unify_spellings
+from sparkdl.data.names import ListUnused, select_sources, unify_spellings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Role
@@ -100,6 +100,7 @@ class CsvJsonReader:
         text_columns: Collection[str] = (),
         _copies: CopyTarget | None = None,
         _tags: TagRequest | None = None,
+        _unused: ListUnused | None = None,
     ) -> None:
         self._copies = _copies
         known = like or (SavedReaderSettings() if info is None else SavedReaderSettings(info.csv, info.detected))
@@ -107,6 +108,7 @@ class CsvJsonReader:
         spec = spec or (None if info is None else info.spec)
         inherited = known.options if known.detected.get("format", "csv") == file_format else {}
         self.format, self.columns, self.all_options = file_format, columns, merge_options(inherited, options)
+        self._unused = _unused
         # These settings of the training files are only hints, so that a model still reads a standard file.
         own, self._hints = ReaderOptions.parse(options), ReaderOptions.parse(self.all_options)
         self.options = replace(
@@ -325,17 +327,22 @@ class CsvJsonReader:
                 return replace(layout, sentence_column=column, splittable=False)
         return layout
 
+    def select_columns(self, names: Sequence[str]) -> set[str]:
+        """Return those of a file's columns that the caller needs, and whose types must therefore be unambiguous."""
+        selected = set(names if self.columns is None else select_sources(names, self.columns))
+        return selected.difference(self._unused(names)) if self._unused else selected
+
     def _find_candidate_column_types(
         self, batches: Iterable[pa.RecordBatch], result: SchemaScanResult, cells: CellTypes
     ) -> None:
         """Record in `result` which number, date and boolean formats parse all values of each selected column."""
         codes: dict[str, str] = {}
         for batch in batches:
-            selected = None if self.columns is None else set(select_sources(batch.schema.names, self.columns))
+            selected = self.select_columns(batch.schema.names)
             for position, (column, values) in enumerate(zip(batch.schema, batch.columns, strict=True)):
                 profile = result.profiles.setdefault(column.name, ColumnTypeCandidates())
                 is_undecided = profile.candidates != {} or column.name == self.inference.label
-                if (selected is None or column.name in selected) and is_undecided:
+                if column.name in selected and is_undecided:
                     quoted = self.format == "json" and column.metadata != MIXED
                     profile.merge(self.inference.find_candidate_types(column.name, values, quoted))
                 if self._copies is not None and profile.candidates != {} and pa.types.is_string(values.type):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -17,6 +19,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+P = ParamSpec("P")
+R = TypeVar("R")
+
 FEATURES = "features"
 LABEL = "label"
 MAX_BATCH_VALUES = 1 << 24  # far below what the 32-bit offsets of a list can address
@@ -29,6 +34,18 @@ def is_array_pair(data: object) -> bool:
     x, y = data
     has_labels = hasattr(type(y), "__array__") or (isinstance(y, list) and bool(y) and np.isscalar(y[0]))
     return has_labels and (isinstance(x, list) or hasattr(type(x), "__array__") or hasattr(type(x), "tocsr"))
+
+
+def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:
+    """Make `function(x, y, ...)` mean `function((x, y), ...)` if both are arrays, as in scikit-learn and Keras."""
+
+    @functools.wraps(function)
+    def call_with_pair(*args: Any, **kwargs: Any) -> R:
+        if is_array_pair(args[:2]):
+            args = (args[:2], *args[2:])
+        return function(*args, **kwargs)
+
+    return call_with_pair
 
 
 def name_labels(y: Any) -> list[str]:

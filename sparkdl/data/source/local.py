@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,7 +25,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
-from sparkdl.data.names import match_batch, match_column_name_case, select_sources
+from sparkdl.data.names import list_unused, match_batch, select_sources
 from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
@@ -59,7 +60,7 @@ class LocalSource(Source):
             present = [name for name in names if select_sources(list(map(str, _list_columns(data))), [name])]
             rows = to_arrow_table(data, present or columns)
         else:
-            settings = like and like.get_reader_settings()
+            settings = None if like is None else like.get_reader_settings()
             rows = open_file_dataset(data, spec=spec, info=info, like=settings, columns=columns)
             rows.require_columns(() if names else columns, data)
         return replace(self, rows=rows, info=info)
@@ -69,18 +70,15 @@ class LocalSource(Source):
     ) -> Source:
         data = self.data
         labels = draft.label_columns
-
-        def list_unused(names: Sequence[str]) -> set[str]:
-            return _list_unused(labels, features, excluded, names) - {*list_sentence_names(names)}
-
         if self.path is not None:
+            unused = partial(list_unused, labels, features, excluded)
             files = open_file_dataset(
-                data, expected_columns=labels, text_columns=draft.text, _tags=tags, _unused=list_unused
+                data, expected_columns=labels, text_columns=draft.text, _tags=tags, _unused=unused
             )
             return replace(self, rows=files)
         if is_instance(data, "pandas", "DataFrame"):  # an excluded column may be one that Arrow cannot convert
-            unused = _list_unused(labels, (), excluded, [name for name in data.columns if isinstance(name, str)])
-            data = data.assign(**dict.fromkeys(unused))
+            names = [name for name in data.columns if isinstance(name, str)]
+            data = data.assign(**dict.fromkeys(list_unused(labels, (), excluded, names)))
             excluded = [*excluded, *list_sentence_names(data.columns if tags else ())]
         return replace(self, rows=to_arrow_table(data, [*features, *labels, *excluded] if features else ()))
 
@@ -219,16 +217,6 @@ class LocalSource(Source):
 
 def _list_columns(table: Any) -> Any:
     return table.column_names if isinstance(table, pa.Table) else getattr(table, "columns", ())
-
-
-def _list_unused(
-    labels: Sequence[str], features: Sequence[str], excluded: Sequence[str], names: Sequence[str]
-) -> set[str]:
-    """Return those of the columns `names` that hold no label and no possible feature."""
-    spellings = zip(names, match_column_name_case(names, excluded, False), strict=True)
-    others = {name for name, spelled in spellings if features or spelled in excluded}
-    fields = [name for name in excluded if "." in name and name not in names]  # whose struct is needed to find them
-    return others - {*select_sources(names, [*labels, *features, *fields])}
 
 
 def _measure_lists(values: pa.Array) -> pa.Array:

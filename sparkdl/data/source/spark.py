@@ -11,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
@@ -29,7 +30,7 @@ from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
 from sparkdl.data.spark import columns, parallelism
 from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.libsvm import get_libsvm_sizes, resize_libsvm_columns
-from sparkdl.data.spark.materialize import to_arrow_field, write_shards
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parquet_types import read_footer_schema
 from sparkdl.data.spark.sampling import MAX_CHARS, detect_text_and_sparse_columns, read_columns, sample_strings
 from sparkdl.data.spec import DataSpec
@@ -39,18 +40,22 @@ from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text.encoders import drop_unread_weights
-from sparkdl.errors import DataError
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs
-from sparkdl.versions import to_arrow
+from sparkdl.versions import to_arrow, to_arrow_schema
 
 HEAD_BYTES = 16
 # For each type that `take` can collect without loss, the SQL of a value from which PyArrow restores it.
-TAKEN_TYPES = {"timestamp": "unix_micros({})", "date": "unix_date({})"} | dict.fromkeys(
-    ("void", "boolean", "byte", "short", "integer", "long", "float", "double", "decimal", "string", "binary"), "{}"
-)
+TAKEN_TYPES = {
+    **dict.fromkeys(("boolean", "byte", "short", "integer", "long", "float", "double", "decimal"), "{0}"),
+    **dict.fromkeys(("void", "string", "binary"), "{0}"),
+    "date": "unix_date({0})",
+    "timestamp": "unix_micros({0})",
+    "timestamp_ntz": "((24L * unix_date(date({0})) + hour({0})) * 60 + minute({0})) * 60000000"
+    " + bigint(extract(SECOND FROM {0}) * 1000000)",
+}
 
 
 @dataclass
@@ -98,10 +103,10 @@ class SparkSource(Source):
     ) -> Source:
         return self.match_columns(draft.label_columns)
 
-    def read_columns(self, names: Sequence[str]) -> DataFrame:
+    def read_columns(self, names: Sequence[str]) -> Any:
         return self.rows.select(*(columns.quote_name(name) for name in self.rows.columns if name in names))
 
-    def read_for(self, infos: Sequence[DataInfo]) -> DataFrame:
+    def read_for(self, infos: Sequence[DataInfo]) -> Any:
         source: Source = self
         for info in infos:
             source = source.select(info.evaluation_spec, info)
@@ -197,7 +202,7 @@ class SparkSource(Source):
                 self._results.count = rows.count()
         return self._results.count
 
-    def drop_null_rows(self, names: Sequence[str]) -> DataFrame:
+    def drop_null_rows(self, names: Sequence[str]) -> Any:
         return self.rows.dropna("all", subset=[columns.quote_name(name) for name in names if name in self.rows.columns])
 
     def count_slots(self) -> int:
@@ -241,8 +246,8 @@ class SparkSource(Source):
 
 def _to_arrow_field(column: T.StructField) -> pa.Field:
     try:
-        return to_arrow_field(column, "UTC")
-    except DataError:  # reported when the rows are read, if the column is used
+        return to_arrow_schema(T.StructType([column])).field(0)
+    except PySparkException:  # reported when the rows are read, if the column is used
         return pa.field(column.name, pa.null())
 
 

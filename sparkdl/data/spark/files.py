@@ -54,7 +54,7 @@ from sparkdl.data.io.text_table import (
     merge_type_candidates,
 )
 from sparkdl.data.io.warnings import get_reader_logger
-from sparkdl.data.names import resolve_names
+from sparkdl.data.names import ListUnused, resolve_names
 from sparkdl.data.spark._driver_files import create_dataframe_on_driver, inspect_files
 from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark.columns import quote_column
@@ -100,6 +100,7 @@ def read_files(
     text_columns: Collection[str] = (),
     _copies: CopyTarget | None = None,
     _tags: TagRequest | None = None,
+    _unused: ListUnused | None = None,
 ) -> DataFrame:
     """Read data files, or a Delta, Iceberg or catalog table, as a Spark DataFrame.
 
@@ -145,6 +146,7 @@ def read_files(
             text_columns=text_columns,
             _copies=_copies,
             _tags=_tags,
+            _unused=_unused,
         )
         files.require_columns(columns or (), paths[0])
         rows = create_dataframe_on_driver(spark, files, name)
@@ -182,6 +184,7 @@ def read_files(
             text_columns=text_columns,
             _copies=_copies,
             _tags=_tags,
+            _unused=_unused,
         )
         if file_format not in TEXT_FORMATS:
             rows = _read_self_describing_format(spark, paths, reader, options, format)

@@ -25,7 +25,11 @@ def write_damaged_column(folder):
     path.write_bytes(path.read_bytes().replace(b"intact", b"broken"))
 
 
-@pytest.mark.parametrize("write", [write_conflicting_types, write_damaged_column])
+def write_ambiguous_dates(folder):
+    pd.DataFrame(ROWS | {"extra": ["01/02/2020", "03/04/2020"] * 10}).to_csv(folder / "a.csv", index=False)
+
+
+@pytest.mark.parametrize("write", [write_conflicting_types, write_damaged_column, write_ambiguous_dates])
 def test_unused_columns_of_files_are_not_read(tmp_path, tmp_path_factory, write):
     write(tmp_path)
     with pytest.raises(DataError, match=r"extra|damaged"):

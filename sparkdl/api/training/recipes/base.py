@@ -13,12 +13,13 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.source import base as sources
+from sparkdl.data.source.base import Source
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_rule
-from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.sources import Decision
+from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, unwrap_loss
 from sparkdl.tasks.registry import TASKS, attach_task, choose_task
@@ -110,7 +111,7 @@ class Recipe(ABC):
         """Whether sparkdl builds the network from a name, so that a resumed fit keeps the checkpoint's network."""
         return True
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> RuleSource:
         """Return the source that a model reports for the values of `prepare_spec` and `fill_defaults`."""
         return components.SOURCE
 
@@ -118,7 +119,7 @@ class Recipe(ABC):
         """Return the arguments of the network that the recipe chooses, with their source."""
         return []
 
-    def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
+    def expand_features(self, data: Source, spec: DataSpec) -> DataSpec:
         """Make each element of a vector column a feature, if the network reads tables."""
         return spec
 
@@ -152,9 +153,7 @@ class Recipe(ABC):
         """Return whether the network's inputs are known to be images before the data is opened."""
         return False
 
-    def describe_arrays(
-        self, spec: DataSpec, source: sources.Source, known: DataInfo | None, hints: ColumnHints
-    ) -> DataSpec:
+    def describe_arrays(self, spec: DataSpec, source: Source, known: DataInfo | None, hints: ColumnHints) -> DataSpec:
         """Infer the shape and decoding of an image or list column. `known` describes the data of a stored model."""
         return spec
 

@@ -19,14 +19,15 @@ from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.source import base as sources
+from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.sources import Decision
+from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.tasks.registry import get_task
@@ -59,7 +60,7 @@ class PlainRecipe(Recipe):
     def chooses_network(self) -> bool:
         return self.name is not None
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> RuleSource:
         return choose_input_recipe(spec).name_rule(spec)
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
@@ -70,9 +71,7 @@ class PlainRecipe(Recipe):
     def takes_images(self, spec: DataSpec) -> bool:
         return get_image_side(self.name) is not None or len(spec.shape or ()) == 3
 
-    def describe_arrays(
-        self, spec: DataSpec, source: sources.Source, known: DataInfo | None, hints: ColumnHints
-    ) -> DataSpec:
+    def describe_arrays(self, spec: DataSpec, source: Source, known: DataInfo | None, hints: ColumnHints) -> DataSpec:
         if getattr(self.net, "is_imported", False):  # the import has fixed the inputs
             return spec
         return describe_arrays(spec, source, known, self.name, self.reads_tokens, hints.profiles)
