@@ -244,7 +244,7 @@ def _compute_gradient(
     task: BroadcastRef[FitSpec], epoch: int, step: int, inputs: _StepInputs, shard: ShardHandle
 ) -> PartialResult:
     params, rows, dz = inputs
-    own = receive_rows(get_cached_shard_worker(task.value, shard), rows and rows.value)
+    own = receive_rows(get_cached_shard_worker(task.value, shard), None if rows is None else rows.value)
     own.negatives = negatives.NegativeExchange(dz=None if dz is None else dz.value[shard.part])
     worker = wrap_if_virtual_workers_enabled(own)
     compute = worker.compute_transient_sums if isinstance(worker, ShardWorker) else worker.compute_gradient_sums
@@ -253,7 +253,7 @@ def _compute_gradient(
 
 def _embed_rows(task: BroadcastRef[FitSpec], epoch: int, step: int, inputs: _StepInputs, shard: ShardHandle) -> Array:
     params, rows, _ = inputs
-    worker = receive_rows(get_cached_shard_worker(task.value, shard), rows and rows.value)
+    worker = receive_rows(get_cached_shard_worker(task.value, shard), None if rows is None else rows.value)
     batches = [worker.load_training_batch(index, epoch) for index in worker.rows.get_minibatch_indices(epoch, step)]
     ctx = worker.create_forward_context(epoch, step, None)
     return negatives.embed_rows(task.value.model, params.value, batches, ctx)
