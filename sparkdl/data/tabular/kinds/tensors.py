@@ -79,6 +79,9 @@ class Tensor(Kind):
         return x if self.shape else x[:, 0]
 
     def _find_wrong_values(self, x: Array) -> dict[str, Array]:
+        is_float = self.dtype not in ("bool", "int64")
+        if is_float and np.abs([x.min(initial=0), x.max(initial=0)]).max() <= np.finfo(self.dtype).max:
+            return {}
         is_finite = np.isfinite(x)
         wrong = {"NaN": np.isnan(x), "infinite": np.isinf(x)}
         x = np.where(is_finite, x, 0)
@@ -197,17 +200,23 @@ def unnest(arrow_type: pa.DataType) -> tuple[int, pa.DataType]:
 def _read_arrays(name: str, values: pa.Array, shape: Shape, problems: InvalidRowCollector) -> Array:
     """Convert scalars or nested lists to a matrix (N, size) of int64 or float64, with zeros in invalid rows."""
     depth, element = unnest(values.type)
-    x = np.zeros((len(values), math.prod(shape)), np.int64 if is_integral_type(element) else np.float64)
-    owners = np.arange(len(values))  # the row of each element
-    for size in shape if depth > 1 else x.shape[1:] * depth:
+    dtype = np.int64 if is_integral_type(element) else np.float64
+    rows, width = len(values), math.prod(shape)
+    owners = np.arange(rows)  # the row of each list
+    lengths = np.ones(rows, np.int64)
+    for size in shape if depth > 1 else (width,) * depth:
+        owners = np.repeat(owners, lengths)
         null = null_mask(values)
         lengths = to_numpy_vector(pc.list_value_length(values), np.int64)
         problems.add(name, "null", np.unique(owners[null]), "null")
         if (wrong := ~null & (lengths != size)).any():
             text = f"{lengths[wrong][0]} elements, expected {size}"
             problems.add(name, "wrong length", np.unique(owners[wrong]), text)
-        owners = np.repeat(owners, lengths)
         values = values.flatten()
+    if rows and not (values.null_count or problems.bad.any()):
+        return to_numpy_vector(values, dtype).reshape(rows, width)
+    owners = np.repeat(owners, lengths)
+    x = np.zeros((rows, width), dtype)
     problems.add(name, "null element" if depth else "null", np.unique(owners[null_mask(values)]), "null")
     if (kept := ~problems.bad).any():
         x[kept] = to_numpy_vector(values, x.dtype)[kept[owners]].reshape(-1, x.shape[1])
