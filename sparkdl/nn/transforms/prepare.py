@@ -18,6 +18,7 @@ from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph, flatten_samples, merge_node_inputs
 from sparkdl.nn.containers.operator_graph import OperatorGraph, is_random
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential, assign_layer_names
+from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params
 from sparkdl.nn.layers.encoders import ImageEncoder
 from sparkdl.nn.operators.products import BoundLayer, fuse_products
@@ -39,6 +40,9 @@ class _Prepared(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         return self.compute(x, ctx), None
+
+    def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        raise AssertionError("A prepared network saves nothing for the backward pass.")
 
 
 def prepare_network(net: Layer, p: Params) -> Layer:
