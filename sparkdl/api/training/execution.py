@@ -299,7 +299,7 @@ def train_on_shards(
     with retain_arrays(backend, task.model.constants):
         task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
         task = add_divisor(task, shards, backend)
-        task = replace(task, masks_by_sample=has_large_batches(task), balances_tokens=can_balance(task, strategy))
+        task = replace(task, masks_by_sample=has_large_batches(task), shared_rows=can_balance(task, strategy))
         first_step = run.step
         nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
         loop = TrainingLoop(task, run, callbacks, checkpoints, growth=growth)

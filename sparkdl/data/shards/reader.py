@@ -97,11 +97,9 @@ class ShardReader:
         """Read the training rows with these indices (N,) in the shard, in their storage format."""
         return self._train_shard.copy_record_batch(index)
 
-    def read_shared_batch(self, index: Array) -> Batch:
-        """Preprocess the rows with these indices (N,) in `shared_rows`."""
-        if not len(index):
-            return self._make_empty_batch()
-        return self._preprocess(shard_batch_to_arrays(self.shared_rows.take(index)))
+    def read_shared_batch(self, shared: pa.RecordBatch, index: Array) -> Batch:
+        """Preprocess the rows with these indices (N,) among the `shared` rows of a step."""
+        return self._preprocess(shard_batch_to_arrays(shared.take(index))) if len(index) else self._make_empty_batch()
 
     def read_augmented_batch(self, index: Array, augment: Decode) -> Batch:
         """Read training rows, let `augment` decode and change their features and labels, and preprocess them."""

@@ -83,7 +83,7 @@ class ShardBatchSampler:
         Each accumulated minibatch is one pass, or several of nearly equal size if it exceeds `microbatch_size`.
         """
         task = self._task
-        if task.balances_tokens and self._reader is not None:
+        if task.shared_rows and self._reader is not None:
             own = np.flatnonzero(self._reader.shared_rows["worker"].to_numpy() == self._worker)
             count = math.ceil(task.count_rows_in_step(step) / task.training.batch_size)
             minibatches: Sequence[Array] = np.array_split(own, count)
@@ -372,9 +372,9 @@ class ShardWorker:
             Inputs, targets, sample weights (or None), and a function that replaces the model's loss (or None).
         """
         rows = self.rows.offset + index
-        if self.task.balances_tokens:
+        if self.task.shared_rows:
             rows = self.reader.shared_rows["row"].to_numpy()[index]
-            batch = Minibatch(*self.reader.read_shared_batch(index))
+            batch = Minibatch(*self.reader.read_shared_batch(self.reader.shared_rows, index))
         elif self.task.training.augment:
             batch = Minibatch(*self.reader.read_augmented_batch(index, partial(self.task.augmenter, rows, epoch)))
         else:

@@ -58,7 +58,7 @@ class RowRelay:
     def divide_step(self, epoch: int, step: int) -> Array | None:
         """Serialize the rows of a step with the "worker" of each. Return None if the fit does not balance tokens."""
         task = self._task
-        if not task.balances_tokens:
+        if not task.shared_rows:
             return None
         if (epoch, step) != self._next:
             parts = [deserialize_rows(part) for part in self._gather(epoch, step) if part.size]

@@ -121,7 +121,7 @@ def read_minibatches(task, dataset):
 
 def check_balance(dataset, plan):
     own_rows, own_tokens = read_minibatches(plan.fit_spec, dataset)
-    task = replace(plan.fit_spec, balances_tokens=can_balance(plan.fit_spec, plan.strategy))
+    task = replace(plan.fit_spec, shared_rows=can_balance(plan.fit_spec, plan.strategy))
     rows, tokens = read_minibatches(task, dataset)
     assert rows == own_rows
     assert sum(map(len, rows)) == ROWS
