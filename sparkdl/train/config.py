@@ -207,7 +207,8 @@ class FitSpec:
         divisor: Gives the number by which the gradient sums of a step are divided.
         step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
         update_settings: The learning rate and the batch size for retraining, if that uses another optimizer.
-        shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens.
+        shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens. None until
+            training begins.
         masks_by_sample: Whether a transformer's dropout masks follow from the sample, instead of from the worker.
 
     Raises:
@@ -228,7 +229,7 @@ class FitSpec:
     divisor: Divisor = field(default=Divisor(), kw_only=True, repr=False)
     step_offset: int = field(default=0, kw_only=True, repr=False)
     update_settings: tuple[float, int] | None = field(default=None, kw_only=True, repr=False)
-    shared_rows: bool = field(default=False, kw_only=True, repr=False)
+    shared_rows: bool | None = field(default=None, kw_only=True, repr=False)
     masks_by_sample: bool = field(default=False, kw_only=True, repr=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 

@@ -60,4 +60,5 @@ def build_answer_schemas(task: FitSpec) -> dict[str, MessageSchema]:
 def compute_message_limit(task: FitSpec) -> int:
     """Return the maximum size in bytes of the arrays in a message, in either direction. Shared rows vary in size."""
     vector_bytes = StepVector.compute_buffer_length(task.model.layout) * np.dtype(task.training.dtype).itemsize
-    return max(CHUNK_BYTES, vector_bytes + 8 * task.evaluation_metrics.accumulator_size) + task.shared_rows * 2**31
+    row_bytes = 2**31 if task.shared_rows else 0
+    return max(CHUNK_BYTES, vector_bytes + row_bytes + 8 * task.evaluation_metrics.accumulator_size)
