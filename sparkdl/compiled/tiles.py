@@ -29,7 +29,8 @@ def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise:
     for t < rows and f < min(width, lanes of the vectors), i < I and k < K. Terms are added in that order, with fused
     multiply-add where available, so results are bitwise independent of the tile size. The operands are the tuples
     a = (A, a0, at, ai, ak), b = (B, b0, bi, bk), c = (C, c0, ct) and d = (D, d0, dt), which may equal c. A, B, C and D
-    are pointers or 1-D arrays of one dtype.
+    are pointers or 1-D arrays of one dtype. If `at` or `ai` points to a table, the offset is at[t] or ai[i].
+    A fourth member of d is a lower limit for the results.
 
     Args:
         rows: Number of output rows.
@@ -77,7 +78,12 @@ def build_row_loop_intrinsic(
         for height in heights:
             stop = builder.sub(rows, builder.urem(builder.sub(rows, done), emitter.index(height)))
             with cgutils.for_range_slice(builder, done, stop, emitter.index(height)) as (t, _):
-                left, out, addend = ([emitter.advance_pointer(x[0], t, x[2]), *x[1:]] for x in (a, c, d))
+                left, out, addend = (
+                    [*x[:2], emitter.advance_pointer(x[2], t), *x[3:]]
+                    if isinstance(x[2].type, emitter.ir.PointerType)
+                    else [emitter.advance_pointer(x[0], t, x[2]), *x[1:]]
+                    for x in (a, c, d)
+                )
                 tile = _TileEmitter(emitter, height, vectors, whole, lanewise, paired)
                 tile.emit_tile(
                     left, b, out, addend, inner_shape, width, queue if height >= MIN_PREFETCHING_ROWS else None
@@ -224,7 +230,7 @@ class _TileEmitter(VectorEmitter):
         for t, q in self.sums:
             self.prefetch(self._locate_output_vector(c, t, q))
         with cgutils.for_range(builder, count_i) as i:
-            left = [advance(advance(advance(pa, a0), i.index, ai), t, at) for t in range(self.rows)]
+            left = [self._move(self._move(advance(pa, a0), i.index, ai), t, at) for t in range(self.rows)]
             right = advance(advance(pb, b0), i.index, bi)
 
             def emit_kth_term(k: Any) -> None:
@@ -236,7 +242,15 @@ class _TileEmitter(VectorEmitter):
         for (t, q), accumulator in self.sums.items():
             addend = self.load_vector(self._locate_output_vector(d, t, q), self.counts[q])
             total = builder.fadd(builder.load(accumulator), addend)
+            for floor in map(self.broadcast_scalar, d[3:]):
+                total = builder.select(builder.fcmp_ordered(">", floor, total), floor, total)
             self.store_vector(self._locate_output_vector(c, t, q), total, self.counts[q])
+
+    def _move(self, pointer: Any, index: Any, stride: Any) -> Any:
+        """Emit `pointer + index * stride`, or `pointer + stride[index]` for a table of offsets."""
+        if isinstance(stride.type, self.ir.PointerType):
+            return self.advance_pointer(pointer, self.builder.load(self.advance_pointer(stride, index)))
+        return self.advance_pointer(pointer, index, stride)
 
     def _emit_prefetching_loop(self, emit_term: Callable[[Any], None], terms: Any, queue: Any) -> Any:
         """Emit a loop that adds terms of an inner product while it prefetches queued addresses at a steady rate.
@@ -271,5 +285,5 @@ class _TileEmitter(VectorEmitter):
         return [self.load_vector(self.advance_pointer(row, q, self.lanes), n) for q, n in enumerate(self.counts)]
 
     def _locate_output_vector(self, operand: list[Any], t: int, q: int) -> Any:
-        (memory, offset, stride), advance = operand, self.advance_pointer
+        (memory, offset, stride, *_), advance = operand, self.advance_pointer
         return advance(advance(advance(memory, offset), t, stride), q, self.lanes)

@@ -1,4 +1,4 @@
-"""Matrix products with packed weights, and the operations that follow a product while its result is in the cache."""
+"""Convolutions with packed weights, and the operations that follow a product while its result is in the cache."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.emitter import BYTES, has_avx512
 from sparkdl.ops.activation import FUSED_ACTIVATIONS, activate_in_place
+from sparkdl.ops.conv import conv2d
 from sparkdl.ops.gelu import gelu
 from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.ops.window import Window
 
 ACTIVATIONS = (*FUSED_ACTIVATIONS, "gelu")
 
@@ -42,18 +44,20 @@ def apply_epilogue(y: Array, epilogue: Epilogue) -> Array:
     return y
 
 
-def pack_columns(W: Array, scale: Array) -> Array:
-    """Copy W (K, M), times its columns' scales (M,), into panels (ceil(M / P), K, P) as wide as a register tile."""
+def pack_columns(W: Array, scale: Array, groups: int = 1) -> Array:
+    """Copy W (K, M), times its columns' scales (M,), into panels (groups, count, K, P) as wide as a register tile."""
     width = (4 if has_avx512() else 1) * BYTES // W.itemsize
-    panels = allocate_aligned((-(-len(scale) // width), len(W), width), W.dtype)
-    panels[-1] = 0
-    for panel, start in zip(panels, range(0, len(scale), width), strict=True):
-        columns = slice(start, start + width)
-        panel[:, : len(scale[columns])] = W[:, columns] * scale[columns]
+    size = len(scale) // groups
+    panels = allocate_aligned((groups, -(-size // width), len(W), width), W.dtype)
+    panels[:, -1] = 0
+    for group, i in np.ndindex(panels.shape[:2]):
+        columns = slice(group * size + i * width, group * size + min(size, (i + 1) * width))
+        panels[group, i, :, : len(scale[columns])] = W[:, columns] * scale[columns]
     return panels
 
 
 @dispatch_to("sparkdl.ops.fast.epilogue")
-def matmul_packed(x: Array, panels: Array, bias: Array, epilogue: Epilogue) -> Array:
-    """Compute x @ W + bias (R, M) for x (R, K) and the result of `pack_columns`, and apply the epilogue."""
-    return apply_epilogue(x @ np.hstack(list(panels))[:, : len(bias)] + bias, epilogue)
+def convolve_packed(x: Array, panels: Array, win: Window, bias: Array, epilogue: Epilogue) -> Array:
+    """Convolve x (N, H, W, C) with the filters that `pack_columns` has packed, and add the bias and the epilogue."""
+    W = np.hstack([np.hstack(list(group))[:, : len(bias) // len(panels)] for group in panels])
+    return apply_epilogue(conv2d(x, W.reshape(*win.kernel, -1, len(bias)), win, len(panels), bias), epilogue)

@@ -67,6 +67,10 @@ def isolate_rows(weights: Iterable[object], *, always: bool = False) -> Iterator
 
 def conv2d_int8(x: Array, W: Int8Matrix, win: Window, b: Array | None, epilogue: Epilogue = NO_EPILOGUE) -> Array:
     """Convolve x (N, H, W, C) with int8 filters W (kh, kw, C, F), and add b (F,), giving y (N, OH, OW, F)."""
+    if win.kernel == (1, 1) and win.pads == ((0, 0), (0, 0)):
+        pixels = x[:, :: win.stride[0], :: win.stride[1]]
+        y = matmul_int8(pixels.reshape(-1, x.shape[3]), W, b, epilogue=epilogue)
+        return y.reshape(*pixels.shape[:3], W.shape[-1])
     if W.version > 1 and win.kernel != (1, 1):
         return convolve_int8_images(x, W, win, b, epilogue)
     y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)

@@ -12,7 +12,8 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
-from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue, apply_epilogue, matmul_packed, pack_columns
+from sparkdl.ops.conv import POINTWISE, conv2d
+from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue, apply_epilogue, convolve_packed, pack_columns
 from sparkdl.ops.fast import matmul as products
 from sparkdl.ops.int8 import Int8Matrix, convolve_int8_images, matmul_int8
 from sparkdl.ops.packed_weights import compute_checksum
@@ -23,6 +24,11 @@ from tests.support.case_groups import within
 
 TOLERANCE = {"f4": 2e-5, "f8": 1e-12}
 ROWS = 6
+WINDOWS = [
+    Window((3, 3), pads=((1, 1), (1, 1))),
+    Window((2, 3), (2, 1), (1, 2), ((0, 1), (2, 0))),
+    Window((2, 2), (2, 2)),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -169,15 +175,28 @@ def test_products_with_epilogues_match_numpy(shape: tuple[int, int, int], activa
     x[3:4, 0] = np.nan
     scale, bias = rng.standard_normal((2, cols), np.float32)
     panels = pack_columns(W, scale)
-    np.testing.assert_array_equal(np.hstack(list(panels))[:, :cols], W * scale)
     for epilogue in (Epilogue(None, activation), Epilogue(y, activation)):
-        assert_matches_numpy(functools.partial(matmul_packed, x, panels, bias, epilogue), "f4")
+        assert_matches_numpy(functools.partial(convolve_packed, x[None, None], panels, POINTWISE, bias, epilogue), "f4")
         assert_matches_numpy(functools.partial(matmul_int8, x, Int8Matrix.quantize(W), bias, epilogue=epilogue), "f4")
         assert_matches_numpy(lambda epilogue=epilogue: apply_epilogue(2 * y, epilogue), "f4")
 
 
+@within("sizes", [(3, 40, 1), (130, 16, 1), (12, 72, 3), (8, 12, 4)])
+@within("win", WINDOWS)
+def test_packed_convolution_matches_numpy(win: Window, sizes: tuple[int, int, int]) -> None:
+    channels, filters, groups = sizes
+    rng = np.random.default_rng(17)
+    x = rng.standard_normal((2, channels, 7, 6), np.float32).transpose(0, 2, 3, 1)
+    W = rng.standard_normal((*win.kernel, channels // groups, filters), np.float32)
+    scale, bias = rng.standard_normal((2, filters), np.float32)
+    panels = pack_columns(W.reshape(-1, filters), scale, groups)
+    convolve = functools.partial(convolve_packed, x, panels, win, bias, Epilogue(None, "relu"))
+    assert_matches_numpy(convolve, "f4")
+    np.testing.assert_allclose(convolve(), conv2d(x, W * scale, win, groups, bias).clip(0), atol=1e-3)
+
+
 @within("filters", (21, 48))
-@within("win", [Window((3, 3), pads=((1, 1), (1, 1))), Window((2, 3), (2, 1), (1, 2), ((0, 1), (2, 0)))])
+@within("win", WINDOWS)
 def test_int8_convolution_matches_numpy(win: Window, filters: int) -> None:
     rng = np.random.default_rng(15)
     x = rng.standard_normal((4, 7, 6, 32), np.float32) * np.float32([1, 1000, 0, np.nan])[:, None, None, None]

@@ -25,14 +25,17 @@ from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.operators.linear import build_conv2d
 from sparkdl.nn.operators.program import REFERENCE, Step, iter_references
 from sparkdl.nn.operators.registry import Run, register
+from sparkdl.ops import winograd
 from sparkdl.ops.activation import FUSED_ACTIVATIONS
-from sparkdl.ops.conv import DEPTHWISE_CHANNELS
+from sparkdl.ops.algorithms import LARGE_KERNEL, MIN_WINOGRAD_CHANNELS
+from sparkdl.ops.conv import DEPTHWISE_CHANNELS, POINTWISE
 from sparkdl.ops.depthwise import depthwise_conv2d
-from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue, matmul_packed, pack_columns
-from sparkdl.ops.int8 import Int8Matrix, matmul_int8
+from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue, convolve_packed, pack_columns
+from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.int8_conv import conv2d_int8
+from sparkdl.ops.window import Window
 
-FEW_CHANNELS = 4
+MIN_PACKED_FILTERS = 8  # with fewer, the direct algorithm fills its vectors with several pixels
 # The activations of epilogues, by operator with its further arguments, or by layer.
 ACTIVATIONS: dict[str, tuple[Any, ...]] = {
     "relu": (("relu",), ("relu_into",), ReLU(), _ReLUInPlace(), _ReLUInPlace(True)),
@@ -91,58 +94,59 @@ class _PackedProduct:
     """A product whose scaled weights have the layout of its kernel."""
 
     def __init__(self, product: _Product) -> None:
-        W = product.W
-        self._conv = product.conv and replace(product.conv, bias=True)
+        W, conv = product.W, product.conv
+        self._conv = conv and replace(conv, bias=True)
         self._is_channels_first = product.is_channels_first
         self._activation = product.activation
         self._bias = np.full(W.shape[-1], product.bias, W.dtype)
-        self._is_matrix = self._conv is None or _is_pointwise(self._conv)
-        self._is_depthwise = (
-            self._conv is not None and W.shape[2] == 1 and W.shape[3] == self._conv.groups >= DEPTHWISE_CHANNELS
-        )
+        self._kernel = _choose_kernel(product)
         scale = np.full(W.shape[-1], product.scale, W.dtype)
-        if isinstance(W, Int8Matrix):
-            self._W: Any = W * scale
-        elif self._is_matrix:
-            self._W = pack_columns(W.reshape(W.shape[-2:]), scale)
+        if self._kernel == "packed":
+            self._W: Any = pack_columns(W.reshape(-1, len(scale)), scale, conv.groups if conv else 1)
         else:
-            self._W = np.multiply(W, scale, order="C")
+            self._W = W * scale if self._kernel == "int8" else np.multiply(W, scale, order="C")
 
     def __call__(self, x: Array, residual: Any = None) -> Array:
         if self._is_channels_first and x.ndim == 3:
             return self(x[None], residual)[0]
-        if self._is_channels_first and x.shape[1] <= FEW_CHANNELS:  # NumPy transposes so few slowly
-            x = np.stack(list(x.swapaxes(0, 1)), axis=-1)
-        elif self._is_channels_first:
-            x = x.transpose(0, 2, 3, 1)
-        x = np.asarray(x, self._bias.dtype)
-        if residual is None:
-            return self._restore_axes(self._multiply(x, Epilogue(None, self._activation)))
-        leading = x.shape[:-1] if self._conv is None else (len(x), *self._conv.out_shape(x.shape[1:])[:2])
+        x = np.asarray(x.transpose(0, 2, 3, 1) if self._is_channels_first else x, self._bias.dtype)
+        win = POINTWISE if self._conv is None else self._conv._build_sliding_window(x.shape[1:])
+        leading = x.shape[:-1] if self._conv is None else (len(x), *win.out_size((x.shape[1], x.shape[2])))
+        shape = (*leading, len(self._bias))
         addend = residual.transpose(0, 2, 3, 1) if self._is_channels_first and np.ndim(residual) == 4 else residual
-        if np.shape(addend) == (*leading, len(self._bias)) and addend.dtype == x.dtype:
-            return self._restore_axes(self._multiply(x, Epilogue(np.ascontiguousarray(addend), self._activation)))
-        y = self._restore_axes(self._multiply(x, NO_EPILOGUE)) + residual
-        return apply_epilogue(y, Epilogue(None, self._activation))
+        is_fused = residual is None or (np.shape(addend) == shape and addend.dtype == x.dtype)
+        epilogue = Epilogue(None if residual is None else np.ascontiguousarray(addend), self._activation)
+        images = x if self._conv else x.reshape(1, 1, math.prod(leading), x.shape[-1])
+        y = self._convolve(images, win, epilogue if is_fused else NO_EPILOGUE).reshape(shape)
+        y = y.transpose(0, 3, 1, 2) if self._is_channels_first else y
+        return y if is_fused else apply_epilogue(y + residual, Epilogue(None, self._activation))
 
-    def _restore_axes(self, y: Array) -> Array:
-        return y.transpose(0, 3, 1, 2) if self._is_channels_first else y
+    def _convolve(self, x: Array, win: Window, epilogue: Epilogue) -> Array:
+        W, bias = self._W, self._bias
+        if self._kernel == "packed":
+            return convolve_packed(x, W, win, bias, epilogue)
+        if self._kernel == "int8":
+            return conv2d_int8(x, W, win, bias, epilogue)
+        if self._kernel == "depthwise" and epilogue.residual is None:
+            return depthwise_conv2d(x, W[:, :, 0], win, bias=bias, activation=epilogue.activation)
+        assert self._conv is not None
+        return apply_epilogue(self._conv.forward({"W": W, "b": bias}, x, Ctx(keep=False))[0], epilogue)
 
-    def _multiply(self, x: Array, epilogue: Epilogue) -> Array:
-        W, bias, conv = self._W, self._bias, self._conv
-        if conv is not None:
-            win = conv._build_sliding_window(x.shape[1:])
-            if self._is_matrix:
-                x = x[:, :: win.stride[0], :: win.stride[1]]
-            elif isinstance(W, Int8Matrix):
-                return conv2d_int8(x, W, win, bias, epilogue)
-            elif self._is_depthwise and epilogue.residual is None and epilogue.activation in FUSED_ACTIVATIONS:
-                return depthwise_conv2d(x, W[:, :, 0], win, bias=bias, activation=epilogue.activation)
-            else:
-                return apply_epilogue(conv.forward({"W": W, "b": bias}, x, Ctx(keep=False))[0], epilogue)
-        rows = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
-        multiply = matmul_int8 if isinstance(W, Int8Matrix) else matmul_packed
-        return multiply(rows, W, bias, epilogue=epilogue).reshape(*x.shape[:-1], len(bias))
+
+def _choose_kernel(product: _Product) -> str:
+    """Return "int8", "packed", "depthwise", or "layer" if one of the algorithms of `Conv2D` is faster or requested."""
+    W, conv = product.W, product.conv
+    if isinstance(W, Int8Matrix):
+        return "int8"
+    if conv is None:
+        return "packed"
+    kh, kw, channels, filters = W.shape
+    if channels == 1 and filters == conv.groups >= DEPTHWISE_CHANNELS:
+        return "depthwise" if product.activation in FUSED_ACTIVATIONS else "layer"
+    win = conv._build_sliding_window((1, 1, conv.groups))
+    has_winograd = winograd.supports_convolution(win, conv.groups) and min(channels, filters) >= MIN_WINOGRAD_CHANNELS
+    has_fft = kh * kw >= LARGE_KERNEL and win.stride == (1, 1)
+    return "layer" if has_winograd or has_fft or filters < MIN_PACKED_FILTERS or conv.algorithm != "auto" else "packed"
 
 
 def fuse_products(steps: Sequence[Step], results: Sequence[str], constants: Mapping[str, Any]) -> list[Step]:
@@ -175,11 +179,6 @@ def fuse_products(steps: Sequence[Step], results: Sequence[str], constants: Mapp
         replace(step, args=(_PackedProduct(products[name]), *step.args)) if name in products else step
         for name, step in fused.items()
     ]
-
-
-def _is_pointwise(conv: Conv2D) -> bool:
-    win = conv._build_sliding_window((1, 1, conv.groups))
-    return conv.groups == 1 and win.kernel == (1, 1) and win.pads == ((0, 0), (0, 0))
 
 
 def _is_reference(arg: Any) -> bool:

@@ -1,15 +1,17 @@
-"""Numba kernels for products with packed weights, and for their epilogues."""
+"""Numba kernels for convolutions with packed weights, and for their epilogues."""
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, Real3, inline, kernel, subroutine, supports_dtypes
+from sparkdl._typing import Array, Shape
+from sparkdl.compiled import Index1, Real1, Real2, Real4, get_entry_point, inline, kernel, subroutine, supports_dtypes
 from sparkdl.compiled.blas import get_product_helpers, run_in_parts
 from sparkdl.compiled.simd import (
+    as_int64_pointer,
     count_lanes,
     divide_vectors,
     fill_vector,
@@ -28,14 +30,17 @@ from sparkdl.ops.fast.products import (
     AVX512,
     TILE_ROWS,
     TILE_VECTORS,
+    _multiply_half,
+    _multiply_masked,
     _multiply_wide,
     clear_prefetch_queue,
-    multiply_in_tiles,
     queue_prefetches,
 )
 from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.ops.window import Pair, Window
 
-ROWS = 48 if AVX512 else 24  # of a block, whose outputs are still in the cache for the epilogue
+FEW_CHANNELS = 4  # NumPy transposes so few slowly, so they are copied one at a time
+ROWS = 48  # of a block, whose outputs are still in the cache for the epilogue
 # Without AVX-512, the L2 cache delivers a panel as fast as a tile reads it, so long sums need no partial results.
 TERMS = WIDE_TERMS if AVX512 else 1024
 BLOCK_ELEMENTS = 1 << 16  # of the weights
@@ -66,26 +71,58 @@ def apply_epilogue(y: Array, epilogue: Epilogue) -> Any:
     return y
 
 
-def matmul_packed(x: Array, panels: Array, bias: Array, epilogue: Epilogue) -> Any:
-    """Compute x @ W + bias and its epilogue. Threads divide a large product by rows, or by columns if rows are few."""
+def convolve_packed(x: Array, panels: Array, win: Window, bias: Array, epilogue: Epilogue) -> Any:
+    """Convolve with packed filters. Threads divide a large product by rows, or by panels if the rows are few."""
     if not (supports_dtypes(x, panels, bias) and supports_epilogue(x, epilogue) and x.size):
         return NotImplemented
-    x = np.ascontiguousarray(x)
-    y = allocate_aligned((len(x), len(bias)), x.dtype)
+    images = _pad_images(x, win)
+    # A run is a contiguous part of a window.
+    is_dense = len(panels) == win.dilation[1] == 1
+    run = x.shape[3] * win.kernel[1] if is_dense else x.shape[3] // len(panels)
+    size, starts, runs = locate_windows(x.shape, win, run, x.shape[3] // len(panels))
+    y = allocate_aligned((len(starts), len(bias)), x.dtype)
     residual, activation = unpack_epilogue(y, epilogue)
+    count = len(panels) * panels.shape[1]
 
     def multiply(rows: slice, first: int, last: int) -> None:
         queue = get_matmul_workspace(x.dtype)
-        _multiply(x[rows], panels, bias, first, last, residual[rows], activation, y[rows], queue)
+        compute = get_entry_point(_multiply, x.dtype)
+        compute(images, starts[rows], runs, panels, bias, first, last, residual[rows], activation, y[rows], queue)
 
-    threads = x.size * len(bias) // MIN_SHARED_WORK
+    threads = y.size * panels.shape[2] // MIN_SHARED_WORK
     if threads < 2 or not (helpers := get_product_helpers()):
-        multiply(slice(None), 0, len(bias))
-    elif len(x) > len(bias):
-        run_in_parts(lambda i, j: multiply(slice(i, j), 0, len(bias)), len(x), TILE_ROWS, helpers, threads)
+        multiply(slice(None), 0, count)
+    elif len(y) > len(bias):
+        run_in_parts(lambda i, j: multiply(slice(i, j), 0, count), len(y), TILE_ROWS, helpers, threads)
     else:
-        run_in_parts(lambda i, j: multiply(slice(None), i, j), len(bias), panels.shape[2], helpers, threads)
-    return y
+        run_in_parts(functools.partial(multiply, slice(None)), count, 1, helpers, threads)
+    return y.reshape(len(x), *size, len(bias))
+
+
+def _pad_images(x: Array, win: Window) -> Array:
+    n, height, width, c = x.shape
+    (top, bottom), (left, right) = win.pads
+    if x.flags.c_contiguous and not (top or bottom or left or right):
+        return x
+    padded = np.zeros((n, top + height + bottom, left + width + right, c), x.dtype)
+    for channels in range(c) if c <= FEW_CHANNELS and not x.flags.c_contiguous else [slice(None)]:
+        padded[:, top : top + height, left : left + width, channels] = x[..., channels]
+    return padded
+
+
+@functools.lru_cache(maxsize=128)
+def locate_windows(shape: Shape, win: Window, run: int, channels: int) -> tuple[Pair, Array, Array]:
+    """Return the output size for images (N, H, W, C), and the offsets of their windows after padding.
+
+    The last array locates every `run`-th element of a window, of which only the first `channels` count.
+    """
+    n, height, width, c = shape
+    size = win.out_size((height, width))
+    line = (width + sum(win.pads[1])) * c
+    image = (height + sum(win.pads[0])) * line
+    starts = np.dot((image, win.stride[0] * line, win.stride[1] * c), np.indices((n, *size)).reshape(3, -1))
+    positions = np.indices((*win.kernel, channels)).reshape(3, -1)[:, ::run]
+    return size, starts, np.dot((win.dilation[0] * line, win.dilation[1] * c, 1), positions)
 
 
 @kernel
@@ -135,35 +172,62 @@ def _gelu_of_vector(v: Any) -> Any:
 
 @kernel
 def _multiply(
-    x: Real2, panels: Real3, bias: Real1, first: int, last: int, residual: Real2, activation: int, y: Real2,
-    workspace: Real1,
+    x: Real4, starts: Index1, runs: Index1, panels: Real4, bias: Real1, first: int, last: int, residual: Real2,
+    activation: int, y: Real2, queue: Real1,
 ) -> None:  # fmt: skip
-    """Compute the columns `first` to `last` of y, in blocks whose weights stay in the L2 cache."""
-    rows, inner = x.shape
-    cols = y.shape[1]
-    queue = get_pointer(workspace)
-    panel = TILE_VECTORS * count_lanes(x)
-    terms = choose_block_size(inner, TERMS, 1)
-    width = choose_block_size(last - first, BLOCK_ELEMENTS // terms, panel)
+    """Compute the columns of y that belong to a range of panels, in blocks whose weights stay in the L2 cache."""
+    groups, per_group, inner, _ = panels.shape
+    rows, cols = y.shape
+    lanes = count_lanes(x)
+    panel = TILE_VECTORS * lanes
+    run = inner // len(runs)
+    # A block of terms is several runs, or part of one.
+    terms = choose_block_size(run, TERMS, 1)
+    block_runs = max(1, TERMS // run)
+    width = choose_block_size(last - first, max(1, BLOCK_ELEMENTS // (min(inner, TERMS) * panel)), 1)
     for j in range(first, last, width):
         stop = min(j + width, last)
-        for k in range(0, inner, terms):
-            count = min(terms, inner - k)
+        k = 0
+        while k < inner:
+            r, offset = divmod(k, run)
+            size = (min(block_runs, len(runs) - r), min(terms, run - offset))
+            is_last = k + size[0] * size[1] == inner
+            is_rectified = is_last and activation == RELU and not residual.size
+            floor = y.dtype.type(0 if is_rectified else -np.inf)
             for i in range(0, rows, ROWS):
                 height = min(ROWS, rows - i)
-                left = get_pointer(x) + (i * inner + k)
-                for f in range(j, stop, panel):
-                    right = get_pointer(panels) + (f * inner + k * panel)
-                    out = get_pointer(y) + (i * cols + f)
-                    addend, stride = (out, cols) if k else (get_pointer(bias) + f, 0)
-                    a, b, c, d = (left, 0, inner, 0, 1), (right, 0, 0, panel), (out, 0, cols), (addend, 0, stride)
-                    if i and f + panel <= stop:
-                        _multiply_wide(a, b, c, d, (1, count), height, panel)
-                        continue
-                    clear_prefetch_queue(queue)
-                    # The first rows wait for the weights, so they prefetch the next panel.
-                    queue_prefetches(queue, right + panel * inner, 0, int(i == 0), count * panel)
-                    operands = (left, inner, 0, 1), (right, 0, panel), (out, cols), (addend, stride)
-                    multiply_in_tiles(*operands, 1, count, height, min(panel, stop - f), queue)
-                if k + terms >= inner:
-                    finish_block(y, residual, activation, i, height, j, stop - j)
+                group, position = divmod(j, per_group)
+                begin = f = group * (cols // groups) + position * panel
+                for p in range(j, stop):
+                    end = min(f + panel, (group + 1) * (cols // groups))
+                    weights = get_pointer(panels) + (p * inner + k) * panel
+                    tables = get_pointer(starts) + i, get_pointer(runs) + r
+                    a = (get_pointer(x), group * (x.shape[3] // groups) + offset, *tables, 1)
+                    c = (get_pointer(y), i * cols + f, cols)
+                    d = (*c, floor) if k else (get_pointer(bias), f, 0, floor)
+                    if i == 0:  # the first rows wait for the weights, so they prefetch the next panel
+                        clear_prefetch_queue(get_pointer(queue))
+                        queue_prefetches(get_pointer(queue), weights + inner * panel, 0, 1, size[0] * size[1] * panel)
+                    _multiply_panel(a, (weights, 0, run * panel, panel), c, d, size, height, end - f, queue, i == 0)
+                    group += end == (group + 1) * (cols // groups)
+                    f = end
+                if is_last and not is_rectified:
+                    finish_block(y, residual, activation, i, height, begin, f - begin)
+            k += size[0] * size[1]
+
+
+@inline
+def _multiply_panel(a: Any, b: Any, c: Any, d: Any, size: Any, rows: int, cols: int, queue: Any, waits: bool) -> None:
+    lanes = count_lanes(a[0])
+    if cols == TILE_VECTORS * lanes and waits:
+        _multiply_wide(a, b, c, d, size, rows, cols, as_int64_pointer(get_pointer(queue)))
+    elif cols == TILE_VECTORS * lanes and size[0] == 1:
+        _multiply_wide(a, b, c, d, (1, size[1]), rows, cols)
+    elif cols == TILE_VECTORS * lanes:
+        _multiply_wide(a, b, c, d, size, rows, cols)
+    elif not AVX512 and cols == lanes // 2:
+        _multiply_half(a, b, c, d, size, rows, cols)
+    else:
+        for f in range(0, cols, lanes):
+            right, out, addend = (b[0], f, b[2], b[3]), (c[0], c[1] + f, c[2]), (d[0], d[1] + f, d[2], d[3])
+            _multiply_masked(a, right, out, addend, size, rows, cols - f)

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Index1, Real1, Real2, Real4, inline, kernel_without_fastmath, supports_dtypes
 from sparkdl.compiled.blas import get_blas_substitutes, get_product_helpers, run_in_parts
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic, get_int8_register_bytes, has_vnni
@@ -29,10 +29,10 @@ from sparkdl.compiled.simd import (
     sum_of_elements,
 )
 from sparkdl.ops.epilogue import NO_EPILOGUE, Epilogue, apply_epilogue
-from sparkdl.ops.fast.epilogue import finish_block, supports_epilogue, unpack_epilogue
+from sparkdl.ops.fast.epilogue import finish_block, locate_windows, supports_epilogue, unpack_epilogue
 from sparkdl.ops.int8 import STEPS, Int8Matrix
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
-from sparkdl.ops.window import Pair, Window
+from sparkdl.ops.window import Window
 
 log = logging.getLogger(__name__)
 
@@ -127,17 +127,8 @@ def _quantize_windows(x: Array, win: Window) -> tuple[Any, Array, Any, Any]:
     q = get_scratch_buffer("int8_images", (n, top + height + bottom, (left + width + right) * c), np.uint8)
     params = np.empty((3, n), x.dtype)
     _quantize_images(x, top, left, q.reshape(n, -1), q.shape[2], params)
-    starts, taps = _locate_windows(q.shape, c, win, win.out_size((height, width)))
+    _, starts, taps = locate_windows(x.shape, win, GROUP, c)
     return q.reshape(n, -1), starts, taps, np.repeat(params[:2], len(starts) // n, axis=1)
-
-
-@functools.lru_cache(maxsize=256)
-def _locate_windows(shape: Shape, c: int, win: Window, out_size: Pair) -> tuple[Array, Array]:
-    """Return the offsets of all windows in padded images (N, H, W C), and those of a window's groups of channels."""
-    n, height, line = shape
-    starts = np.dot((height * line, win.stride[0] * line, win.stride[1] * c), np.indices((n, *out_size)).reshape(3, -1))
-    groups = np.indices((*win.kernel, c // GROUP)).reshape(3, -1)
-    return starts, np.dot((win.dilation[0] * line, win.dilation[1] * c, GROUP), groups)
 
 
 @inline

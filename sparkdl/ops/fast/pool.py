@@ -181,6 +181,8 @@ def _max_pool_without_argmax(
     y: Real2,
 ) -> None:
     best, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
+    # Without a factor that it does not know, LLVM stores only the new maxima, with a mask that is slow on AMD CPUs.
+    one = x.dtype.type(min(kh, 1))
     for r in range(len(y)):
         image, h = r // out_height, r % out_height * sh - pad_top
         best[:] = -np.inf
@@ -188,7 +190,7 @@ def _max_pool_without_argmax(
             row = x[image * height + h + i]
             for k in range(len(row)):
                 v, w = row[k], best[k]
-                best[k] = w if (v <= w) | (w != w) else v
+                best[k] = (w if (v <= w) | (w != w) else v) * one
         gather_channel_blocks(best, gather_order, line)
         row, maxima = line if gather_order.size else best, y[r]
         maxima[:] = -np.inf
@@ -197,7 +199,7 @@ def _max_pool_without_argmax(
             part, target = row[start : start + count], maxima[first : first + count]
             for k in range(count):
                 v, w = part[k], target[k]
-                target[k] = w if (v <= w) | (w != w) else v
+                target[k] = (w if (v <= w) | (w != w) else v) * one
 
 
 @kernel
