@@ -185,9 +185,11 @@ def fit_output_layer(
     rounds = min(MAX_ROUNDS, math.ceil(rows / (ROUND_ROWS * len(shards.handles))))
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}
     counter = RowCounter("fitting the output layer on", rows)
+    # A row's rounding depends on the other rows of its batch, and so on the number of shards.
+    step = 1 if task.training.virtual_workers else None
     with backend.share((*remove_head(model, run.params), task.info)) as broadcast, show_count(counter):
         for k in range(rounds):
-            compute = partial(_compute_output_layer_inputs, broadcast, stride, slice(k, None, rounds))
+            compute = partial(_compute_output_layer_inputs, broadcast, stride, step, slice(k, None, rounds))
             batches |= (found := backend.tree_aggregate(shards, compute, operator.or_, 1))
             counter.tally.add(sum(len(x) for x, _, _ in found.values()))
     x, y, w = (np.concatenate(arrays) for arrays in zip(*map(batches.__getitem__, sorted(batches)), strict=True))
@@ -214,7 +216,11 @@ def select_own_outputs(info: DataInfo, encoder: Encoder, loss: object = None) ->
 
 
 def _compute_output_layer_inputs(
-    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], stride: int, chosen: slice, shard: ShardHandle
+    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]],
+    stride: int,
+    step: int | None,
+    chosen: slice,
+    shard: ShardHandle,
 ) -> dict[tuple[int, int], tuple[Array, ...]]:
     """Compute the output layer's inputs, targets and weights for the `chosen` batches, keyed by (shard, start)."""
     model, params, info = broadcast.value
@@ -222,7 +228,7 @@ def _compute_output_layer_inputs(
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}
     with closing(ShardReader(shard, info)) as reader:
         index = np.arange(-offset % stride, info.train_counts[shard.part], stride)
-        step = model.choose_inference_batch_size(np.float64)
+        step = step or model.choose_inference_batch_size(np.float64)
         for start in range(0, len(index), step)[chosen]:
             x, y, w = reader.read_training_batch(index[start : start + step])
             weights = np.ones(len(y), params.dtype) if w is None else w

@@ -327,3 +327,10 @@ def test_the_verdict_counts_no_padding_as_work(monkeypatch):
     monkeypatch.setattr(sample, "MAX_SCORING_WORK", 50 * padded)
     assert sample.count_scorable_rows(model) == pytest.approx(50)
     assert 100 < sample.count_scored_rows(model) <= sample.ENOUGH_TEXTS
+
+
+@pytest.mark.long
+def test_virtual_workers_fit_the_output_layer_alike_on_any_number_of_workers():
+    training = {"epochs": 1, "batch_size": BATCH, "virtual_workers": 3}
+    one, two = (sparkdl.fit(TABLE[:200], BERT, CASES["texts"][1], training=training, workers=n) for n in (1, 2))
+    np.testing.assert_array_equal(one.params, two.params)
