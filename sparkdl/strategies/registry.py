@@ -7,7 +7,7 @@ from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
 
 # Valid values of `strategy.name` in a configuration.
-STRATEGIES = LazyRegistry[type[Strategy]](
+STRATEGIES: LazyRegistry[type[Strategy]] = LazyRegistry(
     {
         "auto": "sparkdl.strategies.auto:Auto",
         "tree_aggregate": TreeAggregate,

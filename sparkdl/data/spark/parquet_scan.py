@@ -169,7 +169,7 @@ def try_build_pyarrow_scan(df: DataFrame, names: Sequence[str]) -> PyArrowParque
     schema = pa.schema([to_arrow_field(wanted.schema[name], zone) for name in names])
     converts_times = any(map(pa.types.is_temporal, schema.types)) and (
         "rebase" in scan.relation().options().toString().lower()
-        or any(settings.get(f"spark.sql.parquet.{key}").lower() != value for key, value in LITERAL_TIMES.items())
+        or any(str(settings.get(f"spark.sql.parquet.{key}")).lower() != value for key, value in LITERAL_TIMES.items())
     )
     paths = {path for path, *_ in chain(*partitions)}
     if converts_times or not all(_file_matches_schema(path, schema) for path in paths):
