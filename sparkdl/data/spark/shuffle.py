@@ -16,6 +16,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl.data.spark.columns import TableReader, repartition_by_id
 from sparkdl.spark.errors import retry_failed_rollbacks
+from sparkdl.spark.jobs import get_jvm
 from sparkdl.spark.session import fail_if_no_executors
 
 if TYPE_CHECKING:
@@ -51,8 +52,8 @@ def shuffle_frames(
 
     frames = (df.mapInArrow(partial(_map_to_keyed_rows, fn, partition_id_column), KEYED_ROWS) for df, fn in sources)
     rows = repartition_by_id(reduce(DataFrame.unionAll, frames), num_partitions, "part").select("row")
-    context: Any = rows.sparkSession.sparkContext
-    dataset = getattr(rows._jdf, "as")(context._jvm.org.apache.spark.sql.Encoders.BINARY())
+    context = rows.sparkSession.sparkContext
+    dataset = getattr(rows._jdf, "as")(get_jvm(context).org.apache.spark.sql.Encoders.BINARY())
     with fail_if_no_executors(context):  # adaptive execution runs the shuffle here
         return RDD(retry_failed_rollbacks(dataset.toJavaRDD), context, NoOpSerializer()).map(_deserialize_row)
 
@@ -66,8 +67,7 @@ def repartition_batches(
     each task and pickle them, so this function calls the JVM classes beneath it.
     """
     pairs = pair_up(batches.mapPartitions(partial(_serialize_keyed_rows, partition_id_column)))
-    jvm: Any = batches.context._jvm
-    shuffled = pairs.partitionBy(jvm.PythonPartitioner(num_partitions, 0))
+    shuffled = pairs.partitionBy(get_jvm(batches.context).PythonPartitioner(num_partitions, 0))
     return read_values(shuffled, batches.context, NoOpSerializer()).map(_deserialize_row)
 
 
@@ -75,15 +75,14 @@ def pair_up(records: RDD[bytes]) -> Any:
     """Return the JVM's RDD of pairs for records that alternate between a key, as 8 big-endian bytes, and a value."""
     raw: Any = records
     raw._bypass_serializer = True
-    return raw.context._jvm.PairwiseRDD(raw._jrdd.rdd()).asJavaPairRDD()
+    return get_jvm(raw.context).PairwiseRDD(raw._jrdd.rdd()).asJavaPairRDD()
 
 
 def read_values(pairs: Any, context: SparkContext, serializer: Serializer) -> RDD[Any]:
     """Return the values of the JVM's RDD of pairs, which Python decodes with `serializer`."""
     from pyspark import RDD  # absent from the Connect-only client package
 
-    jvm: Any = context._jvm
-    return RDD(jvm.PythonRDD.valueOfPair(pairs), context, serializer)
+    return RDD(get_jvm(context).PythonRDD.valueOfPair(pairs), context, serializer)
 
 
 def _run_source(sources: Sequence[BatchSource], index: int) -> Iterable[pa.RecordBatch]:
