@@ -53,6 +53,11 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
     if win == POINTWISE and groups == 1 and x.dtype == W.dtype:
         return matmul(x.reshape(-1, x.shape[3]), W[0, 0], bias=b).reshape(*x.shape[:3], W.shape[3])
     y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)
+    return _convolve_into(x, W, win, groups, b, y)
+
+
+@dispatch_to("sparkdl.ops.fast.grouped")
+def _convolve_into(x: Array, W: Array, win: Window, groups: int, b: Array | None, y: Array) -> Array:
     filters = _split_channel_groups(W, groups)
     for block, rows in _iter_im2row_matrices(x, y.shape, win, groups):
         out = y[block]
@@ -73,6 +78,11 @@ def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1, *, bu
     if _is_depthwise(dW.shape, groups):
         dW[:, :, 0] = depthwise_grad_weights(x, dy, win)
         return dW
+    return _write_filter_grad(x, dy, win, groups, dW)
+
+
+@dispatch_to("sparkdl.ops.fast.grouped")
+def _write_filter_grad(x: Array, dy: Array, win: Window, groups: int, dW: Array) -> Array:
     grouped = _split_channel_groups(dW, groups)
     for i, (block, rows) in enumerate(_iter_im2row_matrices(x, dy.shape, win, groups)):
         multiply = add_matmul if i else matmul

@@ -12,7 +12,7 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
-from sparkdl.ops.conv import POINTWISE, conv2d
+from sparkdl.ops.conv import POINTWISE, conv2d, conv2d_grad_data, conv2d_grad_weights
 from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue, apply_epilogue, convolve_packed, pack_columns
 from sparkdl.ops.fast import matmul as products
 from sparkdl.ops.int8 import Int8Matrix, convolve_int8_images, matmul_int8
@@ -214,3 +214,26 @@ def test_checksum_matches_numpy(size: int) -> None:
         expected = compute_checksum(values)
     with use_compiled_kernels(True):
         assert compute_checksum(values) == expected
+
+
+@pytest.mark.parametrize("dtype", TOLERANCE)
+@pytest.mark.parametrize("win", WINDOWS)
+@pytest.mark.parametrize(
+    ("groups", "channels", "outputs", "width"),
+    [(2, 16, 16, 9), (3, 20, 17, 9), (8, 3, 4, 9), (16, 1, 2, 9), (101, 1, 1, 2)],
+)
+def test_grouped_and_narrow_depthwise_convolutions_match_numpy(
+    groups: int, channels: int, outputs: int, width: int, win: Window, dtype: str
+) -> None:
+    rng = np.random.default_rng(0)
+    size = (7, max(width, win.kernel[1]))
+    x = rng.standard_normal((3, *size, groups * channels)).astype(dtype)
+    W = rng.standard_normal((*win.kernel, channels, groups * outputs)).astype(dtype)
+    dy = rng.standard_normal((3, *win.out_size(size), groups * outputs)).astype(dtype)
+    results = []
+    for compiled in (False, True):
+        with use_compiled_kernels(compiled):
+            y = conv2d(x, W, win, groups, W[0, 0, 0])
+            results.append((y, conv2d_grad_data(dy, W, size, win, groups), conv2d_grad_weights(x, dy, win, groups)))
+    for expected, got in zip(*results, strict=True):
+        assert_close(got, expected, rtol=TOLERANCE[dtype], atol=TOLERANCE[dtype] * np.abs(expected).max())

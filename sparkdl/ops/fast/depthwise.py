@@ -2,7 +2,7 @@
 
 A band of image rows is copied into planes, one per SIMD vector of channels, with columns of zeros as padding.
 Register tiles then slide along the planes without bounds checks. The last vector overlaps the one before it, so it
-needs no mask.
+needs no mask. Images of very few columns do not repay that copy, and are read in place.
 """
 
 from __future__ import annotations
@@ -16,19 +16,24 @@ from sparkdl._typing import Array
 from sparkdl.compiled import Index1, Index2, Real1, Real3, Real4, inline, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES, has_avx512
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, prefetch, store_vector
-from sparkdl.compiled.tiles import build_row_loop_intrinsic
-from sparkdl.ops.activation import FUSED_ACTIVATIONS
+from sparkdl.compiled.tiles import build_row_loop_intrinsic, build_tile_intrinsic
+from sparkdl.ops.activation import FUSED_ACTIVATIONS, activate_in_place
 from sparkdl.ops.fast.activation import activate_span, can_fuse
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
 BAND_BYTES = 1 << 17  # the planes stay in the L2 cache
 AHEAD = 1024  # elements between the copied position and the prefetched one
+MAX_NARROW = 4  # columns of an image that is read in place
+# The two factors and the result of each pass: 0 is the convolution's input, 1 its filter and 2 its output.
+FORWARD, DATA_GRAD, FILTER_GRAD = (0, 1, 2), (2, 1, 0), (0, 2, 1)
 
 _HEIGHTS = (10, 5, 4, 3, 2, 1) if has_avx512() else (5, 4, 3, 2, 1)
 _sum_products = build_row_loop_intrinsic(_HEIGHTS, 1, whole=True, lanewise=True)
 # When unrolled, a higher tile would not fit the 16 registers of AVX2.
 _sum_3x3_products = build_row_loop_intrinsic(_HEIGHTS if has_avx512() else (3, 2, 1), 1, whole=True, lanewise=True)
+_sum_four_vectors, _sum_two_vectors = (build_tile_intrinsic(1, n, whole=True, lanewise=True) for n in (4, 2))
+_sum_masked_vector = build_tile_intrinsic(1, 1, lanewise=True)
 
 
 def depthwise_conv2d(
@@ -38,10 +43,12 @@ def depthwise_conv2d(
     if not _are_supported(x, filters) or filters.shape[:2] != win.kernel or not can_fuse(x, activation):
         return NotImplemented
     size = (x.shape[1], x.shape[2])
-    taps, win = _crop_window(size, win)
     y = allocate_aligned((len(x), *win.out_size(size), x.shape[3]), x.dtype)
+    if _is_narrow(size[1], win):
+        _filter_narrow(x, filters[None], size, win, FORWARD, y)
+        return activate_in_place(y if bias is None else np.add(y, bias, out=y), activation)
     columns = (win.pads[1][0], 1, win.stride[1], win.dilation[1])
-    _filter_images(x, filters[:, taps], win, _list_row_terms(size, win, False), columns, y, bias, activation)
+    _filter_images(x, filters, win, _list_terms(size, win, FORWARD), columns, y, bias, activation)
     return y
 
 
@@ -50,11 +57,12 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
     size = (size[0], size[1])
     if not _are_supported(dy, filters) or (dy.shape[1:3], filters.shape[:2]) != (win.out_size(size), win.kernel):
         return NotImplemented
-    taps, win = _crop_window(size, win)
     dx = allocate_aligned((len(dy), *size, dy.shape[3]), dy.dtype)
+    if _is_narrow(size[1], win):
+        return _filter_narrow(dy, filters[None], size, win, DATA_GRAD, dx)
     # Along a row, this is a convolution with the mirrored filter, after zeros are put between the columns of dy.
     columns = (win.dilated_kernel_size[1] - 1 - win.pads[1][0], win.stride[1], 1, win.dilation[1])
-    _filter_images(dy, filters[:, taps][:, ::-1], win, _list_row_terms(size, win, True), columns, dx)
+    _filter_images(dy, filters[:, ::-1], win, _list_terms(size, win, DATA_GRAD), columns, dx)
     return dx
 
 
@@ -64,14 +72,15 @@ def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     if not _are_supported(x, dy) or dy.shape[:3] != (len(x), *win.out_size(size)):
         return NotImplemented
     dfilters = np.zeros((*win.kernel, x.shape[3]), x.dtype)
-    taps, win = _crop_window(size, win)
+    if _is_narrow(size[1], win):
+        return _filter_narrow(x, dy, size, win, FILTER_GRAD, dfilters[None])[0]
     columns = (win.pads[1][0], 1, win.stride[1], win.dilation[1])
     planes = _allocate_planes(x, win, columns, dy.shape[2])
     sums = np.zeros((*win.kernel, len(planes), planes.shape[3]), x.dtype)
     geometry = np.array((*columns, win.pads[0][0], win.stride[0], win.dilation[0]), np.int64)
     _add_filter_grad(np.ascontiguousarray(x), np.ascontiguousarray(dy), geometry, planes, sums)
-    dfilters[:, taps] = sums.reshape(*win.kernel, -1)[:, :, : x.shape[3]]
-    dfilters[:, taps, -planes.shape[3] :] = sums[:, :, -1]
+    dfilters[...] = sums.reshape(*win.kernel, -1)[:, :, : x.shape[3]]
+    dfilters[:, :, -planes.shape[3] :] = sums[:, :, -1]
     return dfilters
 
 
@@ -80,14 +89,9 @@ def _are_supported(images: Array, other: Array) -> bool:
     return supports_dtypes(images, other) and has_channels and images.size > 0 and other.size > 0
 
 
-@functools.lru_cache(maxsize=1024)
-def _crop_window(size: Pair, win: Window) -> tuple[slice, Window]:
-    """Drop the filter columns that meet only padding, as in a narrow image. Return the others, and their window."""
-    (height, width), (_, dilation), (left, right) = win.kernel, win.dilation, win.pads[1]
-    first = min(max(0, -(((win.out_size(size)[1] - 1) * win.stride[1] - left) // dilation)), width - 1)
-    stop = max(min(width, (size[1] - 1 + left) // dilation + 1), first + 1)
-    pads = (left - first * dilation, right - (width - stop) * dilation)
-    return slice(first, stop), win._replace(kernel=(height, stop - first), pads=(win.pads[0], pads))
+def _is_narrow(width: int, win: Window) -> bool:
+    """Return whether an image has so few columns, or so much padding, that it is faster to read it in place."""
+    return width <= max(MAX_NARROW, win.dilated_kernel_size[1] // 2)
 
 
 def _filter_images(
@@ -99,6 +103,14 @@ def _filter_images(
     x, filters = map(np.ascontiguousarray, (x, filters))
     kind = FUSED_ACTIVATIONS.index(activation)
     _apply_filters(x, filters, bias, kind, rows, np.array(columns, np.int64), planes, y)
+
+
+def _filter_narrow(a: Array, b: Array, size: Pair, win: Window, roles: tuple[int, int, int], out: Array) -> Array:
+    """Compute `out` from the factors a and b of the pass `roles`. A filter gradient is added to `out`."""
+    rows, columns = (_list_terms(size, win, roles, axis) for axis in range(2))
+    addend = out if roles == FILTER_GRAD else np.zeros((1, 1, 1, a.shape[3]), a.dtype)
+    _sum_terms(np.ascontiguousarray(a), np.ascontiguousarray(b), rows, columns, addend, out)
+    return out
 
 
 def _allocate_planes(x: Array, win: Window, columns: Any, out_width: int) -> Array:
@@ -115,16 +127,17 @@ def _allocate_planes(x: Array, win: Window, columns: Any, out_width: int) -> Arr
 
 
 @functools.lru_cache(maxsize=1024)
-def _list_row_terms(size: Pair, win: Window, is_gradient: bool) -> Array:
-    """List the image rows and filter rows whose products make each row of the output, or of the input gradient.
+def _list_terms(size: Pair, win: Window, roles: tuple[int, int, int], axis: int = 0) -> Array:
+    """List the positions along an image axis whose products make each position in the result of a pass.
 
-    A row of the table holds the number of products, the first image row and filter row, and the steps of both.
+    A row of the table holds the number of products, the first position in both factors, and the steps of both.
     """
-    out, tap = np.indices((win.out_size(size)[0], win.kernel[0])).reshape(2, -1)
-    pixel = out * win.stride[0] - win.pads[0][0] + tap * win.dilation[0]
-    terms = np.stack((out, tap, pixel) if is_gradient else (pixel, tap, out), axis=1)[(pixel >= 0) & (pixel < size[0])]
+    lengths = size[axis], win.kernel[axis], win.out_size(size)[axis]
+    tap, out = np.indices(lengths[1:]).reshape(2, -1)
+    pixel = out * win.stride[axis] - win.pads[axis][0] + tap * win.dilation[axis]
+    terms = np.stack((pixel, tap, out), axis=1)[(pixel >= 0) & (pixel < size[axis])][:, roles]
     terms = terms[np.argsort(terms[:, 0])]
-    table = np.zeros((size[0] if is_gradient else win.out_size(size)[0], 5), np.int64)
+    table = np.zeros((lengths[roles[2]], 5), np.int64)
     for position, row in enumerate(table):
         if len(factors := terms[terms[:, 2] == position, :2]):
             row[:] = len(factors), *factors[0], *(factors[1] - factors[0] if len(factors) > 1 else (1, 1))
@@ -224,3 +237,37 @@ def _add_filter_grad(x: Real4, dy: Real4, geometry: Index1, planes: Real4, sums:
                     else:
                         pixels = (get_pointer(planes), start, dw * lanes, stride * pitch, sw * lanes)
                         _sum_products(pixels, grads, total, total, (count, out_width), kw, c)
+
+
+@kernel
+def _sum_terms(a: Real4, b: Real4, rows: Index2, columns: Index2, addend: Real4, out: Real4) -> None:
+    """Write the sums of products that two tables list, plus `addend`, which is `out` itself or one pixel.
+
+    If b or `out` has one image, all images of a share it.
+    """
+    n, height, width, c = a.shape
+    lanes = count_lanes(a)
+    is_added = addend.size > c
+    for image in range(n):
+        for h in range(len(rows)):
+            for w in range(len(columns)):
+                size = (rows[h, 0], columns[w, 0])
+                if is_added and not size[0] * size[1]:
+                    continue
+                pixel = ((image % len(out) * len(rows) + h) * len(columns) + w) * c
+                first = get_pointer(a) + ((image * height + rows[h, 1]) * width + columns[w, 1]) * c
+                second = get_pointer(b) + ((image % len(b) * b.shape[1] + rows[h, 2]) * b.shape[2] + columns[w, 2]) * c
+                k = 0
+                while k < c:
+                    left = (first, k, 0, rows[h, 3] * width * c, columns[w, 3] * c)
+                    right = (second, k, rows[h, 4] * b.shape[2] * c, columns[w, 4] * c)
+                    result = (get_pointer(out), pixel + k, 0)
+                    start = (get_pointer(addend), pixel * is_added + k, 0)
+                    vectors = 4 if c - k >= 4 * lanes else 2 if c - k >= 2 * lanes else 1
+                    if vectors == 4:
+                        _sum_four_vectors(left, right, result, start, size, c - k)
+                    elif vectors == 2:
+                        _sum_two_vectors(left, right, result, start, size, c - k)
+                    else:
+                        _sum_masked_vector(left, right, result, start, size, c - k)
+                    k += vectors * lanes

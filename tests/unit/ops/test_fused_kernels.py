@@ -148,7 +148,8 @@ def test_depthwise_kernels_match_numpy_for_random_windows(activation, monkeypatc
         kernel, stride, dilation, size = (tuple(rng.integers(1, stop, 2).tolist()) for stop in (8, 4, 3, limit))
         win = Window(kernel, stride, dilation, tuple(map(tuple, rng.integers(-1, 6, (2, 2)).tolist())))
         if min(win.out_size(size)) > 0:
-            x, filters, dy = draw(2, *size, 21), draw(*kernel, 21), draw(2, *win.out_size(size), 21)
+            c = 21 if limit == 30 else 101  # narrow images have tiles of one, two and four vectors
+            x, filters, dy = draw(2, *size, c), draw(*kernel, c), draw(2, *win.out_size(size), c)
             assert_kernels_match_numpy(compute)
 
 
