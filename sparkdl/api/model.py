@@ -680,7 +680,7 @@ class TrainedModel:
         """Quantize large weight matrices to int8, for faster inference in a quarter of the memory.
 
         This applies to dense and attention matrices with at least 64 rows and columns, and to wide convolutions, also
-        in pretrained encoders. Weights get one scale per output, and activations are quantized per row or window.
+        in imported networks and pretrained encoders. Weights get one scale per output, and inputs one per row or image.
         Compare `evaluate` before and after to see the effect on quality.
 
         Returns:

@@ -36,7 +36,7 @@ class Preparation:
         self._in_shape = in_shape
         self._madds = net.estimate_cost(in_shape).madds if has_fusable_products(net, in_shape) else 0
         self._lock = threading.Lock()
-        self._key: list[tuple[Any, int]] | None = None
+        self._checksums: list[tuple[Any, int]] | None = None
         self._prepared = net
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -61,10 +61,10 @@ class Preparation:
         from sparkdl.nn.transforms.prepare import prepare_network  # imports all operators
 
         # The prepared network keeps views of some weights, so equal values at another address do not suffice.
-        key = [(W.__array_interface__["data"][0], compute_checksum(W)) for W in floats]
+        checksums = [(W.__array_interface__["data"][0], compute_checksum(W)) for W in floats]
         with self._lock:
-            if key != self._key:
-                self._key, self._prepared = None, self._net  # frees the old weights first
+            if checksums != self._checksums:
+                self._checksums, self._prepared = None, self._net  # frees the old weights first
                 self._prepared = prepare_network(self._net, p)
-                self._key = key
+                self._checksums = checksums
             return self._prepared

@@ -17,6 +17,7 @@ from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue, apply_epilogue, convolve
 from sparkdl.ops.fast import matmul as products
 from sparkdl.ops.int8 import Int8Matrix, convolve_int8_images, matmul_int8
 from sparkdl.ops.packed_weights import compute_checksum
+from sparkdl.ops.softmax import softmax, softmax_grad
 from sparkdl.ops.window import Window
 from tests.catalogue import LAYERS, LOSSES, OPTIMIZERS, LayerCase, LossCase, OptimizerCase
 from tests.contract.shortcuts import assert_close
@@ -237,3 +238,16 @@ def test_grouped_and_narrow_depthwise_convolutions_match_numpy(
             results.append((y, conv2d_grad_data(dy, W, size, win, groups), conv2d_grad_weights(x, dy, win, groups)))
     for expected, got in zip(*results, strict=True):
         assert_close(got, expected, rtol=TOLERANCE[dtype], atol=TOLERANCE[dtype] * np.abs(expected).max())
+
+
+@pytest.mark.parametrize("width", [1, 16, 49])
+def test_softmax_matches_numpy_for_rows_that_end_within_a_vector(width: int) -> None:
+    z, dy = np.random.default_rng(0).standard_normal((2, 4, width), np.float32)
+    z[0] -= 200  # the zeros beyond the row's end must not become its maximum
+    z[1, 1:] = -np.inf
+    z[2, -1] = np.nan
+    results = []
+    for compiled in (False, True):
+        with use_compiled_kernels(compiled):
+            results.append((softmax(z), softmax_grad(softmax(z), dy)))
+    np.testing.assert_allclose(*results, rtol=TOLERANCE["f4"], atol=1e-6)

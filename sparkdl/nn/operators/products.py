@@ -232,7 +232,7 @@ def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual:
 
 def _normalize(product: _Product, gamma: Any, beta: Any, mean: Any, var: Any, eps: float, activation: Any) -> _Product:
     """Fold a BatchNorm in evaluation mode, and its activation."""
-    scale = (1.0 if gamma is None else gamma) / np.sqrt(np.float64(1) * var + eps)
+    scale = (1.0 if gamma is None else gamma) / np.sqrt(var.astype(np.float64) + eps)
     folded = product.followed_by(scale, (0.0 if beta is None else beta) - mean * scale)
     return replace(folded, activation=activation)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._typing import Array
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph, flatten_samples, merge_node_inputs
@@ -30,13 +30,9 @@ FLOAT32 = np.dtype(np.float32)
 
 @dataclass(frozen=True, eq=False)
 class _Prepared(Layer):
-    """Computes the outputs of `source` in evaluation mode, with the weights that `compute` holds."""
+    """Computes the outputs of a network in evaluation mode, with the weights that `compute` holds."""
 
-    source: Layer
     compute: Callable[[Array, Ctx], Array]
-
-    def out_shape(self, in_shape: Shape) -> Shape:
-        return self.source.out_shape(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         return self.compute(x, ctx), None
@@ -58,7 +54,7 @@ def prepare_network(net: Layer, p: Params) -> Layer:
         interpreter.run(values, Run(ctx, FLOAT32))
         return values[result]
 
-    return _Prepared(net, compute)
+    return _Prepared(compute)
 
 
 def _prepare_graph(graph: OperatorGraph, p: Params) -> Layer:
@@ -86,7 +82,7 @@ def _prepare_graph(graph: OperatorGraph, p: Params) -> Layer:
     # A graph takes its precision from the first parameter.
     values = {"": np.zeros(0, FLOAT32)} | {name: value for name, value in constants.items() if name in needed}
     prepared = replace(graph, steps=steps, variables=(), training_steps=())
-    return _Prepared(graph, lambda x, ctx: prepared.forward(values, x, ctx)[0])
+    return _Prepared(lambda x, ctx: prepared.forward(values, x, ctx)[0])
 
 
 def _flatten(layer: Layer, p: Params, x: str, steps: list[Step]) -> str:

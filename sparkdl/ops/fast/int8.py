@@ -38,7 +38,6 @@ log = logging.getLogger(__name__)
 
 MAX_TERMS = 1 << 17  # this many products of 127 * 127 still fit a 32-bit accumulator
 ROWS = 144  # input rows per block, sized for the L2 cache
-FEW_ROWS, SMALL_WEIGHTS = 24, 1 << 17  # if the weights stay in the L2 cache, the outputs can stay in the L1 cache
 MIN_SHARED_WORK = 16_000_000  # multiply-adds per thread; about 0.2 ms, which repays waking the thread
 # Accumulators and operands must fit 32 or 16 registers.
 TILE_ROWS, TILE_STRIPS = (8, 2) if get_int8_register_bytes() == 64 else (3, 1)
@@ -190,11 +189,10 @@ def _quantize_and_multiply(
 ) -> None:  # fmt: skip
     """Compute the columns of y that belong to a range of strips. The rows of a tile are interleaved in groups."""
     terms = x.shape[1]
-    height = ROWS if strips.size > SMALL_WEIGHTS else FEW_ROWS
-    for t in range(height):
+    for t in range(ROWS):
         starts[t] = t // TILE_ROWS * TILE_ROWS * q.shape[1] + t % TILE_ROWS * GROUP
-    for start in range(0, len(y), height):
-        count = min(height, len(y) - start)
+    for start in range(0, len(y), ROWS):
+        count = min(ROWS, len(y) - start)
         for tile in range(0, count, TILE_ROWS):
             # With separate loops, the processor overlaps the divisions of several rows.
             for t in range(tile, min(tile + TILE_ROWS, count)):

@@ -104,14 +104,13 @@ def _allocate_output(x: Array, win: Window) -> Array:
     return np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
 
 
-def _describe_windows(
-    x: Array, y: Array, win: Window, *, backward: bool = False
-) -> tuple[int, int, int, int, int, Array, Array]:
-    """Return the arguments that every kernel takes, from `height` to `column_runs`, for pooling x into y."""
+def _describe_windows(x: Array, y: Array, win: Window, *, backward: bool = False) -> tuple[Array, Array, Array]:
+    """Return the arguments that every kernel takes, from `rows` to `column_runs`, for pooling x into y."""
     _, height, width, c = x.shape
     columns = _build_window_gather_indices(width, y.shape[2], c, win.kernel[1], win.stride[1], win.pads[1][0])
     order = columns.back if backward else columns.order
-    return height, y.shape[1], win.kernel[0], win.stride[0], win.pads[0][0], order, columns.runs
+    rows = np.array((height, y.shape[1], win.kernel[0], win.stride[0], win.pads[0][0]), np.int64)
+    return rows, order, columns.runs
 
 
 @functools.lru_cache(64)
@@ -130,17 +129,9 @@ def _build_window_gather_indices(
 
 @kernel
 def _max_pool_with_argmax(
-    x: Real2,
-    height: int,
-    out_height: int,
-    kh: int,
-    sh: int,
-    pad_top: int,
-    gather_order: Index1,
-    column_runs: Index2,
-    y: Real2,
-    argmax: Byte2,
+    x: Real2, rows: Index1, gather_order: Index1, column_runs: Index2, y: Real2, argmax: Byte2
 ) -> None:
+    height, out_height, kh, sh, pad_top = rows
     line, place = np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
     for r in range(len(y)):
         h = r % out_height * sh - pad_top
@@ -169,17 +160,8 @@ def _max_pool_with_argmax(
 
 
 @kernel
-def _max_pool_without_argmax(
-    x: Real2,
-    height: int,
-    out_height: int,
-    kh: int,
-    sh: int,
-    pad_top: int,
-    gather_order: Index1,
-    column_runs: Index2,
-    y: Real2,
-) -> None:
+def _max_pool_without_argmax(x: Real2, rows: Index1, gather_order: Index1, column_runs: Index2, y: Real2) -> None:
+    height, out_height, kh, sh, pad_top = rows
     best, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
     # Without a factor that it does not know, LLVM stores only the new maxima, with a mask that is slow on AMD CPUs.
     one = x.dtype.type(min(kh, 1))
@@ -204,17 +186,9 @@ def _max_pool_without_argmax(
 
 @kernel
 def _compute_max_pool_grad(
-    dy: Real2,
-    argmax: Byte2,
-    height: int,
-    out_height: int,
-    kh: int,
-    sh: int,
-    pad_top: int,
-    inverse_order: Index1,
-    column_runs: Index2,
-    dx: Real2,
+    dy: Real2, argmax: Byte2, rows: Index1, inverse_order: Index1, column_runs: Index2, dx: Real2
 ) -> None:
+    height, out_height, kh, sh, pad_top = rows
     zero, line = dx.dtype.type(0), np.empty(dx.shape[1], dx.dtype)
     for r in range(len(dx)):
         image, h = r // height, r % height + pad_top
@@ -237,17 +211,9 @@ def _compute_max_pool_grad(
 
 @kernel
 def _compute_avg_pool(
-    x: Real2,
-    weights: Real2,
-    height: int,
-    out_height: int,
-    kh: int,
-    sh: int,
-    pad_top: int,
-    gather_order: Index1,
-    column_runs: Index2,
-    y: Real2,
+    x: Real2, weights: Real2, rows: Index1, gather_order: Index1, column_runs: Index2, y: Real2
 ) -> None:
+    height, out_height, kh, sh, pad_top = rows
     total, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
     for r in range(len(y)):
         image, h = r // out_height, r % out_height
@@ -270,17 +236,9 @@ def _compute_avg_pool(
 
 @kernel
 def _compute_avg_pool_grad(
-    dy: Real2,
-    weights: Real2,
-    height: int,
-    out_height: int,
-    kh: int,
-    sh: int,
-    pad_top: int,
-    inverse_order: Index1,
-    column_runs: Index2,
-    dx: Real2,
+    dy: Real2, weights: Real2, rows: Index1, inverse_order: Index1, column_runs: Index2, dx: Real2
 ) -> None:
+    height, out_height, kh, sh, pad_top = rows
     total, line = np.empty(dy.shape[1], dx.dtype), np.empty(dx.shape[1], dx.dtype)
     for r in range(len(dx)):
         image, h = r // height, r % height + pad_top

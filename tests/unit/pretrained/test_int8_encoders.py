@@ -76,7 +76,7 @@ def test_a_quantized_model_covers_its_encoder(folder, tune, tmp_path):
     small.save(tmp_path / "int8")
     loaded = sparkdl.load(tmp_path / "int8")
     filters = [value for value in loaded.model.layout.constants.values() if len(value.shape) == 4]
-    assert loaded.get_encoder("image").is_quantized if tune == "frozen" else len(filters) == 3
+    assert loaded.get_encoder("image").is_quantized if tune == "frozen" else len(filters) == 4
     assert not model.get_encoder("image").is_quantized
     np.testing.assert_array_equal(loaded.predict(ROWS), small.predict(ROWS))
     np.testing.assert_allclose(small.predict(ROWS), model.predict(ROWS), atol=0.05)
