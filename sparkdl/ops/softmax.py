@@ -23,6 +23,7 @@ def softmax(z: Array) -> Array:
     return y
 
 
+@dispatch_to("sparkdl.ops.fast.softmax")
 def softmax_grad(y: Array, dy: Array) -> Array:
     """Compute dz = y (dy - <y, dy>), the product with the full Jacobian diag(y) - y y^T. y, dy, dz (..., K)."""
     # dz is invariant to a constant shift of dy. Subtracting the first entry makes dz exactly 0 for a constant dy,

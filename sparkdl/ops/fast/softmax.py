@@ -9,6 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
+from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -31,8 +32,17 @@ def softmax(z: Array) -> Any:
     if z.dtype != np.float32 or not z.size:
         return NotImplemented
     y = np.array(z, order="C")
-    _apply_softmax_in_place(_flatten_leading_axes(y), ONE, np.empty(y.shape[-1], y.dtype))
+    _apply_softmax_in_place(_flatten_leading_axes(y), ONE, np.empty(y.shape[-1] + BYTES, y.dtype))
     return y
+
+
+def softmax_grad(y: Array, dy: Array) -> Any:
+    """Compute the input gradient of the softmax from its output y."""
+    if not y.dtype == dy.dtype == np.float32 or y.shape != dy.shape or not y.size:
+        return NotImplemented
+    dz = np.subtract(dy, dy[..., :1], order="C")  # gives exactly 0 for a constant dy
+    _compute_softmax_grad(_flatten_leading_axes(dz), _flatten_leading_axes(np.ascontiguousarray(y)), ONE)
+    return dz
 
 
 def log_softmax(z: Array) -> Any:
@@ -81,7 +91,7 @@ def softmax_in_place(S: Array, scale: float) -> Any:
     """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""
     if S.dtype != np.float32 or not S.size or not S.flags.c_contiguous:
         return NotImplemented
-    _apply_softmax_in_place(_flatten_leading_axes(S), np.float32(scale), np.empty(S.shape[-1], S.dtype))
+    _apply_softmax_in_place(_flatten_leading_axes(S), np.float32(scale), np.empty(S.shape[-1] + BYTES, S.dtype))
     return None
 
 
@@ -100,17 +110,20 @@ def _flatten_leading_axes(a: Array) -> Array:
 @float32_kernel
 def _apply_softmax_in_place(scores: Real2, scale: Real, scratch: Real1) -> None:
     rows, width = scores.shape
+    numerators = get_pointer(scratch)
     for r in range(rows):
-        row, total = scores[r], ZERO
-        top = _find_row_max(row, scratch)
-        shift = top if top > -np.inf else ZERO  # a fully masked row has maximum -inf
-        for k in range(width):
-            row[k] = exp((row[k] - shift) * scale)
-        for k in range(width):
-            total += row[k]
-        factor = ONE / total if total != ZERO else ONE
-        for k in range(width):
-            row[k] *= factor
+        row = get_pointer(scores) + r * width
+        top = _find_row_max(row, width)
+        shift = fill_vector(row, top if top > -np.inf else ZERO)  # a fully masked row has maximum -inf
+        totals = fill_vector(row, 0)
+        for k in range(0, width, count_lanes(row)):
+            exponents = (load_vector(row + k, width - k) - shift) * fill_vector(row, scale)
+            store_vector(numerators + k, _exp_of_vector(exponents))
+            totals += load_vector(numerators + k, width - k)
+        total = sum_of_elements(totals)
+        factor = fill_vector(row, ONE / total if total != ZERO else ONE)
+        for k in range(0, width, count_lanes(row)):
+            store_vector(row + k, load_vector(numerators + k) * factor, width - k)
 
 
 @float32_kernel
@@ -137,7 +150,7 @@ def _compute_cross_entropy_and_grad(
         smooth += smoothing_mass[k]
     for r in range(rows):
         row, out, total, dot = z[r], dz[r], ZERO, 0.0
-        top = _find_row_max(row, out)
+        top = _find_row_max(get_pointer(row), width)
         for k in range(width):
             out[k] = exp(row[k] - top)
         for k in range(width):
@@ -161,13 +174,7 @@ def _sum_exponentials(z: Real2, shifts: Real2) -> None:
     whole = width - width % count_lanes(z)
     for r in range(len(z)):
         row = get_pointer(z) + r * width
-        tops = fill_vector(z, -np.inf)
-        for k in range(0, whole, count_lanes(z)):
-            v = load_vector(row + k)
-            tops = select_if_greater(v, tops, v, tops)
-        top = max_of_elements(tops)
-        for k in range(whole, width):
-            top = row[k] if row[k] > top else top
+        top = _find_row_max(row, width)
         totals = fill_vector(z, 0)
         for k in range(0, whole, count_lanes(z)):
             prefetch(row + (width + k))
@@ -194,18 +201,17 @@ def _scale_exponentials(z: Real2, shifts: Real2, factors: Real1, out: Real2) -> 
 
 
 @inline
-def _find_row_max(row: Any, scratch: Any) -> Any:
-    """Compute a row's maximum by pairwise halving in the buffer `scratch`. May ignore NaN."""
-    for k in range(row.size):
-        scratch[k] = row[k]
-    n = row.size
-    while n > 1:
-        half = n // 2
-        low, high = scratch[:half], scratch[n - half : n]
-        for k in range(half):
-            low[k] = high[k] if high[k] > low[k] else low[k]
-        n -= half
-    return scratch[0]
+def _find_row_max(row: Any, width: int) -> Any:
+    """Return the maximum of `width` values at a pointer, ignoring NaN."""
+    whole = width - width % count_lanes(row)
+    tops = fill_vector(row, -np.inf)
+    for k in range(0, whole, count_lanes(row)):
+        v = load_vector(row + k)
+        tops = select_if_greater(v, tops, v, tops)
+    top = max_of_elements(tops)
+    for k in range(whole, width):
+        top = row[k] if row[k] > top else top
+    return top
 
 
 @float32_kernel
