@@ -106,8 +106,9 @@ def _subtract(a: Any, b: Any) -> Any:
 def _multiply(a: Any, b: Any) -> Any:
     u = _to_operand(a)
     v = _to_operand(b)
+    u_shape, v_shape = getattr(u, "shape", ()), getattr(v, "shape", ())
     return record(
-        u * v, (a, partial(_differentiate_factor, np.shape(u), v)), (b, partial(_differentiate_factor, np.shape(v), u))
+        u * v, (a, partial(_differentiate_factor, u_shape, v)), (b, partial(_differentiate_factor, v_shape, u))
     )
 
 

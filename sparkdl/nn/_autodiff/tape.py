@@ -9,6 +9,7 @@ The tape makes shared gradients read-only. A backward function must do so for an
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -75,13 +76,15 @@ class Tape:
                 dys = [g.array if type(g) is LazilyZeroedGradient else g for g in grads[index : index + outputs]]
                 if all(dy is None for dy in dys):
                     continue
-            grads[index : index + outputs] = [None] * outputs
+                grads[index + 1 : index + outputs] = [None] * (outputs - 1)
+            grads[index] = None
             needs = [needed[parent] for parent in parents]
             for parent, is_needed, dx in zip(parents, needs, backward(dys, needs), strict=True):
                 if is_needed and dx is not None:
-                    is_view = getattr(dx, "base", None) is not None
-                    if len(parents) > 1 and (dx is dys[0] or (is_view and np.may_share_memory(dx, dys[0]))):
-                        dx.setflags(write=False)
+                    if len(parents) > 1 and (
+                        dx is dys[0] or (getattr(dx, "base", None) is not None and np.may_share_memory(dx, dys[0]))
+                    ):
+                        dx.setflags(False)
                     grads[parent] = _add(grads[parent], dx, nodes[parent])
         return grads
 
@@ -134,6 +137,9 @@ def _wrap_initialized(array: Array) -> LazilyZeroedGradient:
 
 def sum_to_shape(dx: Array, shape: Shape, factors: Array | None = None) -> Array:
     """Sum a gradient, or its product with `factors`, over the axes along which `shape` was broadcast."""
-    extra = dx.ndim - len(shape)
-    axes = (*range(extra), *(extra + i for i, n in enumerate(shape) if n == 1))
-    return sum_axes(dx, axes, factors).reshape(shape)
+    return sum_axes(dx, _find_broadcast_axes(shape, dx.ndim - len(shape)), factors).reshape(shape)
+
+
+@functools.lru_cache(maxsize=1024)
+def _find_broadcast_axes(shape: Shape, extra: int) -> Shape:
+    return (*range(extra), *(extra + i for i, n in enumerate(shape) if n == 1))

@@ -200,16 +200,21 @@ def record(y: Any, *rules: tuple[Any, Callable[[Array], Any]]) -> Any:
 
     A gradient may have the broadcast shape. If no input is traced, y is returned as a plain array.
     """
-    traced = [rule for rule in rules if type(rule[0]) is Traced]
     y = np.asarray(y)
-    if not traced:
+    parents = []
+    functions = []
+    for x, function in rules:
+        if type(x) is Traced:
+            tape = x.tape
+            parents.append(x.index)
+            functions.append(function)
+    if not parents:
         return y
-    functions = [function for _, function in traced]
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
         return [function(dys[0]) if need else None for function, need in zip(functions, needs, strict=True)]
 
-    return Traced(y, traced[0][0].tape, Node(y.shape, y.dtype, [x.index for x, _ in traced], backward))
+    return Traced(y, tape, Node(y.shape, y.dtype, parents, backward))
 
 
 def record_jointly(ys: Sequence[Array], inputs: Sequence[Any], backward: Backward) -> Sequence[Any]:
