@@ -60,7 +60,6 @@ def gelu(x: Array) -> tuple[Array, Array]:
     return y, cdf
 
 
-@dispatch_to("sparkdl.ops.fast.gelu")
 def gelu_grad(x: Array, cdf: Array, dy: Array) -> Array:
     """Compute the GELU gradient dx = dy (cdf(x) + x pdf(x)), pdf(x) = e^(-x^2 / 2) / sqrt(2 pi)."""
     dx = np.empty(x.shape, x.dtype)

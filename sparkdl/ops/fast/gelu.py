@@ -21,7 +21,7 @@ from sparkdl.compiled.simd import (
     select_if_greater,
     store_vector,
 )
-from sparkdl.ops.fast.elementary import HALF, ONE, _exp_of_vector, _reciprocal_of_vector, exp, tanh
+from sparkdl.ops.fast.elementary import HALF, ONE, _exp_of_vector, _reciprocal_of_vector, tanh
 from sparkdl.ops.gelu import CUBIC, MIN_T, SLOPE
 from sparkdl.ops.scratch import allocate_aligned
 
@@ -52,15 +52,6 @@ def gelu(x: Array) -> Any:
 def gelu_with_derivative(x: Array) -> Any:
     """Return y = x cdf(x) and its derivative dy/dx, in one pass over memory."""
     return _call_gelu_kernel(x, derivative=True)
-
-
-def gelu_grad(x: Array, cdf: Array, dy: Array) -> Any:
-    """Compute the GELU gradient dx = dy (cdf(x) + x pdf(x)), pdf(x) = e^(-x^2 / 2) / sqrt(2 pi)."""
-    if any(a.dtype != np.float32 for a in (x, cdf, dy)):
-        return NotImplemented
-    dx = allocate_aligned(x.shape, x.dtype)
-    _compute_gelu_grad(x.reshape(-1), cdf.reshape(-1), dy.reshape(-1), dx.reshape(-1))
-    return dx
 
 
 def gelu_tanh(x: Array) -> Any:
@@ -121,13 +112,6 @@ def _compute_gelu(x: Real1, coefficients: Real1, derivative: int, y: Real1, save
             prefetch(get_pointer(saved) + (i + AHEAD))
             slope = multiply_add(v * fill_vector(x, DENSITY), bell, cdf)
             store_vector(get_pointer(saved) + i, slope if derivative else cdf, x.size - i)
-
-
-@float32_kernel
-def _compute_gelu_grad(x: Real1, cdf: Real1, dy: Real1, dx: Real1) -> None:
-    prefer_widest_vectors(x)
-    for i in range(x.size):
-        dx[i] = dy[i] * (cdf[i] + x[i] * exp(-HALF * x[i] * x[i]) * DENSITY)
 
 
 @float32_kernel
