@@ -350,8 +350,10 @@ class Layer(ABC):
         """
         return ()
 
-    def transpose_linear_weights(self, p: Params, min_dim: int) -> tuple[Layer, Collection[str]]:
+    def transpose_linear_weights(self, min_dim: int, *, p: Params | None = None) -> tuple[Layer, Collection[str]]:
         """Return an equal network for inference, and the weights that it stores with the outputs last.
+
+        With the parameters p, these include the filters that are faster in int8.
 
         :meta private:
         """

@@ -216,9 +216,8 @@ class Scorer:
             if self.outputs.explainer is not None:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
-                columns["unseen"] = _insert_nulls_for_invalid_rows(
-                    _list_flagged_names_per_row(self.find_unseen_categories(x), len(x)), valid
-                )
+                unseen = _list_flagged_names_per_row(self.find_unseen_categories(x), len(x))
+                columns["unseen"] = _insert_nulls_for_invalid_rows(unseen, valid)
             pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
             if split or ends_batch:
                 yield pa.concat_arrays(pending) if len(pending) > 1 else pending[0]
@@ -278,9 +277,8 @@ class Scorer:
     ) -> Iterator[Array]:
         """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
         chunk = None
-        for x, valid, _, _ in self._preprocess_in_chunks(
-            rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
-        ):
+        batches = rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
+        for x, valid, _, _ in self._preprocess_in_chunks(batches):
             y = function(x)
             chunk = np.full((len(valid), *y.shape[1:]), np.nan, y.dtype)
             chunk[valid] = y
@@ -292,11 +290,8 @@ class Scorer:
     def _has_numeric_columns_only(self) -> bool:
         """Whether the features would form a plain array, had some of them not been embedded as identifiers."""
         encoder = self.data.preprocess
-        if not isinstance(encoder, TableEncoder) or self.data.spec.numbers not in (
-            None,
-            Number(),
-            Number(scale="asinh"),
-        ):
+        has_plain_numbers = self.data.spec.numbers in (None, Number(), Number(scale="asinh"))
+        if not (isinstance(encoder, TableEncoder) and has_plain_numbers):
             return False
         return all(column.source in ("number", "whole") for column in encoder.columns if not column.origin)
 
@@ -304,9 +299,8 @@ class Scorer:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.required_columns
             if len(names) == 1 and list_vector_sizes(self.data) and x.ndim == 2:  # trained on one vector column
-                return self.apply_to_preprocessed_rows(
-                    function, pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
-                )
+                table = pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
+                return self.apply_to_preprocessed_rows(function, table)
             if x.shape[1:] == (len(names),) and self._has_numeric_columns_only:
                 return self.apply_to_preprocessed_rows(function, pa.table(dict(zip(names, x.T, strict=True))))
             raise DataError(
@@ -346,13 +340,8 @@ class Scorer:
 
         `spec` defaults to the model's evaluation spec. `start` is the number of the first row in error messages.
         """
-        return labeled_batch_to_arrays(
-            batch,
-            self.data.match_training_column_types(
-                resolve_column_storage(spec or self.data.evaluation_spec, batch.schema)
-            ),
-            start,
-        )
+        storage = resolve_column_storage(spec or self.data.evaluation_spec, batch.schema)
+        return labeled_batch_to_arrays(batch, self.data.match_training_column_types(storage), start)
 
     def forward(self, x: Array) -> Array:
         """Preprocess a NumPy array of raw feature values and return the network outputs (N, *out_shape)."""
@@ -436,11 +425,8 @@ class Scorer:
                 for row, label in enumerate(values["label"].tolist() if "label" in values else ()):
                     chosen[row] = positions.get(label, chosen[row])
                 values["prediction_probability"] = probabilities[np.arange(len(y)), chosen]
-        return {
-            f.name: _insert_nulls_for_invalid_rows(_to_arrow(values[f.name], f.type), valid_mask)
-            for f in schema
-            if f.name in values
-        }
+        arrays = {f.name: _to_arrow(values[f.name], f.type) for f in schema if f.name in values}
+        return {name: _insert_nulls_for_invalid_rows(array, valid_mask) for name, array in arrays.items()}
 
     def _compute_attributions(
         self, explainer: FeatureAttributionMethod, x: Array, valid_mask: Array
@@ -449,10 +435,8 @@ class Scorer:
         count = len(explainer.features)
         keys = pa.array(list(explainer.features)).take(np.tile(np.arange(count), len(result)))
         maps = pa.MapArray.from_arrays(np.arange(len(result) + 1, dtype=np.int32) * count, keys, result[:, :-1].ravel())
-        return {
-            "attributions": _insert_nulls_for_invalid_rows(maps, valid_mask),
-            "baseline": _insert_nulls_for_invalid_rows(pa.array(result[:, -1]), valid_mask),
-        }
+        baseline = _insert_nulls_for_invalid_rows(pa.array(result[:, -1]), valid_mask)
+        return {"attributions": _insert_nulls_for_invalid_rows(maps, valid_mask), "baseline": baseline}
 
     def _check_top_k(self, k: int) -> None:
         if not self.predicts_probabilities or len(self.prediction_shape) > 1:

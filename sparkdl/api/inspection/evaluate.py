@@ -101,9 +101,8 @@ def _sum_over_examples(
             stack.callback(shards.delete)
         shared = stack.enter_context(backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)))
         depth = choose_tree_depth(len(shards.handles), 8 * max_size, backend.max_result_bytes)
-        total = backend.tree_aggregate(
-            shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.add_in_place, depth
-        )
+        evaluate_shard = functools.partial(_evaluate_data_shard, shared, classes)
+        total = backend.tree_aggregate(shards, evaluate_shard, PartialResult.add_in_place, depth)
     sums, counts = np.split(total.metrics, [-2 - len(scorer.categorical_input_slices)])
     rows, excluded, *unseen = map(int, counts)
     log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Importance", "permutation_importance"]
 
+MetricArgument = Metric | str | Mapping[str, Any] | None
+
 
 @dataclass(frozen=True)
 class Importance:
@@ -47,9 +49,8 @@ class Importance:
     columns: Mapping[str, Sequence[float]]
 
     def __repr__(self) -> str:
-        table = format_table(
-            [(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.list_feature_importances()], align="<><"
-        )
+        rows = [(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.list_feature_importances()]
+        table = format_table(rows, align="<><")
         score = f"{self.metric} {self.score:.4g}{mark_macro(self.metric)}"
         return f"{score}; permutation importance (mean ± standard deviation)\n{table}"
 
@@ -83,13 +84,7 @@ class Importance:
 
 
 def permutation_importance(
-    scorer: Scorer,
-    data: Any,
-    metric: Metric | str | Mapping[str, Any] | None,
-    repeats: int,
-    rows: int,
-    seed: int,
-    workers: int,
+    scorer: Scorer, data: Any, metric: MetricArgument, repeats: int, rows: int, seed: int, workers: int
 ) -> Importance:
     """Compute permutation importance on about `rows` rows. See `TrainedModel.importance`.
 
@@ -102,13 +97,7 @@ def permutation_importance(
 
 
 def _measure_importance(
-    scorer: Scorer,
-    examples: Any,
-    metric: Metric | str | Mapping[str, Any] | None,
-    repeats: int,
-    rows: int,
-    seed: int,
-    workers: int,
+    scorer: Scorer, examples: Any, metric: MetricArgument, repeats: int, rows: int, seed: int, workers: int
 ) -> Importance:
     if repeats < 1 or rows < 1:
         raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
@@ -116,9 +105,8 @@ def _measure_importance(
     columns = map_features_to_input_slices(scorer.data, "importance")
     model = scorer.model
     metric = metric or find_metric_for_loss(model.loss) or scorer._task.primary_metric
-    metrics = MetricSet(
-        model.loss, (scorer._task.adapt_metric(convert_argument_to_config(Metric, metric, "metric")),), model.out_shape
-    )
+    adapted = scorer._task.adapt_metric(convert_argument_to_config(Metric, metric, "metric"))
+    metrics = MetricSet(model.loss, (adapted,), model.out_shape)
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size

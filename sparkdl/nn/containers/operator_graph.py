@@ -153,10 +153,10 @@ class OperatorGraph(Layer):
     def list_product_weights(self, in_shape: Shape) -> Sequence[str]:
         return self._transposed_names
 
-    def transpose_linear_weights(self, p: Params, min_dim: int) -> tuple[Layer, Collection[str]]:
+    def transpose_linear_weights(self, min_dim: int, *, p: Params | None = None) -> tuple[Layer, Collection[str]]:
         shapes = {v.name: (*v.shape[2:], *v.shape[1::-1]) for v in self.variables if v.role == "parameter"}
         names = {name for name, shape in shapes.items() if len(shape) == 2 and min(shape) >= min_dim}
-        names.update(self._list_filters_for_int8(p, shapes))
+        names.update(self._list_filters_for_int8(p, shapes) if p else ())
         weights = set[str]()
         for step in (*self.steps, *(step for branch in self.branches if not branch.train for step in branch.steps)):
             is_product = step.operator in DENSE

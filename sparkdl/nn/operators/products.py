@@ -108,7 +108,7 @@ class _PackedProduct:
 
     def __call__(self, x: Array, residual: Any = None) -> Array:
         if self._is_channels_first and x.ndim == 3:
-            return self(x[None], residual)[0]
+            return np.asarray(self(x[None], residual)[0])
         x = np.asarray(x.transpose(0, 2, 3, 1) if self._is_channels_first else x, self._bias.dtype)
         win = POINTWISE if self._conv is None else self._conv._build_sliding_window(x.shape[1:])
         leading = x.shape[:-1] if self._conv is None else (len(x), *win.out_size((x.shape[1], x.shape[2])))
@@ -205,7 +205,7 @@ def _find_product(operator: str, args: Sequence[Any]) -> _Product | None:
 
 def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual: bool) -> tuple[_Product, bool] | None:
     """Return the product that includes a step with these further arguments, and whether the step adds a residual."""
-    layer = args[0].layer if operator == "bound_layer" else None
+    layer: Any = args[0].layer if operator == "bound_layer" else None
     if operator == "getitem" or (operator == "dropout" and not args[1]) or type(layer) is Dropout:
         return product, False
     if product.activation:
@@ -216,12 +216,12 @@ def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual:
     if has_residual:
         return None
     if operator == "batch_norm" and product.conv and not args[4] and not any(iter_references(args)):
-        return _normalize(product, *args[:4], args[6], "relu" if args[7] else None), False
+        return _normalize(product, args[:4], args[6], "relu" if args[7] else None), False
     norm = layer.norm if isinstance(layer, _ActivatedBatchNorm) else layer
     if type(norm) is BatchNorm:
-        statistics = map(args[0].p.get, ("gamma", "beta", "mean", "var"))
+        vectors = [args[0].p.get(name) for name in ("gamma", "beta", "mean", "var")]
         activation = None if norm is layer else layer.activation or "relu"
-        return _normalize(product, *statistics, norm.eps, activation), False
+        return _normalize(product, vectors, norm.eps, activation), False
     if operator == "mul" and (factors := _spread_over_outputs(args[0], product)) is not None:
         return product.followed_by(factors, 0.0), False
     if operator == "add_into" or (operator == "add" and args[1] == 1):
@@ -230,8 +230,9 @@ def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual:
     return None
 
 
-def _normalize(product: _Product, gamma: Any, beta: Any, mean: Any, var: Any, eps: float, activation: Any) -> _Product:
+def _normalize(product: _Product, vectors: Sequence[Any], eps: float, activation: str | None) -> _Product:
     """Fold a BatchNorm in evaluation mode, and its activation."""
+    gamma, beta, mean, var = vectors
     scale = (1.0 if gamma is None else gamma) / np.sqrt(var.astype(np.float64) + eps)
     folded = product.followed_by(scale, (0.0 if beta is None else beta) - mean * scale)
     return replace(folded, activation=activation)

@@ -40,7 +40,7 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
 
 def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array]:
     """Store the weights of an imported network with their outputs last, as the int8 product needs them."""
-    net, names = model.net.transpose_linear_weights(model.layout.view_by_layer(params), MIN_DIM)
+    net, names = model.net.transpose_linear_weights(MIN_DIM, p=model.layout.view_by_layer(params))
     if not names:
         return model, params
     weights = model.layout.view_by_name(params)

@@ -79,7 +79,8 @@ def uses_vnni() -> bool:
     rng = np.random.default_rng(0)
     x = rng.standard_normal((2 * TILE_ROWS + 1, 5 * GROUP), np.float32)
     W = Int8Matrix.quantize(rng.standard_normal((5 * GROUP, 3 * COLUMNS), np.float32) ** 3)
-    is_exact = np.array_equal(*(_multiply(x, W, None, None, NO_EPILOGUE, None, is_vnni) for is_vnni in (True, False)))
+    multiply = functools.partial(_multiply, x, W, None, None, NO_EPILOGUE, None)
+    is_exact = np.array_equal(multiply(True), multiply(False))
     if not is_exact:
         log.warning("VNNI gave wrong int8 products on this host, so the slower portable kernel is used.")
     return is_exact
@@ -91,8 +92,12 @@ def _multiply(
 ) -> Array:  # fmt: skip
     """Multiply the rows of x, or its windows, by W. Threads divide the rows, or the columns if there are few rows."""
     columns, strips = W.shape[-1], W.strips.reshape(len(W.strips), -1)
-    q, starts, taps, row_params = (None, x, None, None) if win is None else _quantize_windows(x, win)
-    y = allocate_aligned((len(starts), len(strips) * COLUMNS), x.dtype) if out is None else out
+    windows = None if win is None else _quantize_windows(x, win)
+    y = (
+        allocate_aligned((len(x if windows is None else windows[1]), len(strips) * COLUMNS), x.dtype)
+        if out is None
+        else out
+    )
     is_padded = y.shape[1] != columns
     residual, activation = unpack_epilogue(y, NO_EPILOGUE if is_padded else epilogue)
     column_params = np.zeros((3, y.shape[1]), x.dtype)
@@ -102,10 +107,11 @@ def _multiply(
 
     def multiply_block(rows: slice, first: int, last: int) -> None:
         shared = y[rows], residual[rows], activation, strips, first, last, column_params, int(is_vnni)
-        if win is None:
+        if windows is None:
             scratch = get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8)
             _quantize_and_multiply(*shared, x[rows], scratch, np.zeros((3, ROWS), x.dtype), np.empty(ROWS, np.int64))
         else:
+            q, starts, taps, row_params = windows
             _multiply_windows(*shared, q, starts[rows], taps, row_params[0, rows], row_params[1, rows])
 
     threads = len(y) * W.size // MIN_SHARED_WORK
@@ -119,7 +125,7 @@ def _multiply(
     return apply_epilogue(y[:, :columns].copy(), epilogue) if is_padded else y
 
 
-def _quantize_windows(x: Array, win: Window) -> tuple[Any, Array, Any, Any]:
+def _quantize_windows(x: Array, win: Window) -> tuple[Array, Array, Array, Array]:
     """Return the padded images as bytes, the offsets of the windows and of their groups, and each window's scale."""
     n, height, width, c = x.shape
     (top, bottom), (left, right) = win.pads

@@ -211,12 +211,8 @@ class _ThreadedForwardBackward:
         """Create one thread's forward-pass context: random generator, communication hooks and (thread 0) profiler."""
         ready = None if self.ctx.exchange.ready is None else functools.partial(self._on_gradients_ready, thread_index)
         clock = self.ctx.clock if thread_index == 0 else None
-        return replace(
-            self.ctx,
-            rng=rng,
-            clock=clock,
-            exchange=CommunicationHooks(ready, functools.partial(self._allreduce_across_threads, thread_index)),
-        )
+        exchange = CommunicationHooks(ready, functools.partial(self._allreduce_across_threads, thread_index))
+        return replace(self.ctx, rng=rng, clock=clock, exchange=exchange)
 
     def _run_thread_pass(self, thread_index: int) -> None:
         model = self.model
