@@ -154,9 +154,8 @@ class TrainedModel:
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
             return self._scorer.predict_preprocessed(encoded)
-        return self._scorer.apply_to_preprocessed_rows(
-            self._scorer.predict_preprocessed, convert_prediction_input(x, self.data)
-        )
+        rows = convert_prediction_input(x, self.data)
+        return self._scorer.apply_to_preprocessed_rows(self._scorer.predict_preprocessed, rows)
 
     @explain_unsupported_keywords(SCORING_KEYWORDS)
     @binds_columns
@@ -256,9 +255,8 @@ class TrainedModel:
         def __getattr__(self, name: str) -> Any:
             if hasattr(type(self), name):  # a property has failed, so raise its error
                 return object.__getattribute__(self, name)
-            raise build_attribute_error(
-                "'TrainedModel' object", name, vars(TrainedModel), remedy=MODEL_ATTRIBUTES.get(name)
-            )
+            remedy = MODEL_ATTRIBUTES.get(name)
+            raise build_attribute_error("'TrainedModel' object", name, vars(TrainedModel), remedy=remedy)
 
         def __call__(self, *arguments: Any, **keywords: Any) -> Any:
             raise InvalidTypeError("A model is not callable. Call predict_labels(x), or predict(x) for probabilities.")
@@ -653,9 +651,8 @@ class TrainedModel:
         Returns:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
         """
-        scorer = replace(
-            self.with_invalid_rows_allowed()._scorer, outputs=OutputColumns("", "", unseen="__sparkdl_unseen")
-        )
+        outputs = OutputColumns("", "", unseen="__sparkdl_unseen")
+        scorer = replace(self.with_invalid_rows_allowed()._scorer, outputs=outputs)
         if not (names := scorer.categorical_input_slices):
             return {}
         data = convert_frame(data, self.data.spec)
@@ -864,9 +861,8 @@ class TrainedModel:
         if evaluation is not None:
             outcome["evaluation"] = stringify_non_finite(evaluation)
             data = None
-        return build_report(
-            Scorer(self.model, self.params, self.data), self.history, self.record, data, outcome=outcome
-        )
+        scorer = Scorer(self.model, self.params, self.data)
+        return build_report(scorer, self.history, self.record, data, outcome=outcome)
 
     def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Save the model as a folder that `sparkdl.load` can read.
@@ -1120,16 +1116,12 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
         info = DataInfo.from_json(data)
         if (task := find_named_task(info.spec)) is not None:
             info = replace(info, spec=attach_task(info.spec, task.from_json(data.get("task"))))
-        if (
-            isinstance(info.preprocess, Preprocess)
-            and info.preprocess.mean is not None
-            and np.broadcast_shapes(info.preprocess.mean.shape, info.shape) != info.shape
-        ):
-            raise InvalidValueError(
-                f"the stored feature mean of shape {info.preprocess.mean.shape} must broadcast to the sample "
-                f"shape {info.shape}"
-            )
         preprocess = info.preprocess
+        mean = preprocess.mean if isinstance(preprocess, Preprocess) else None
+        if mean is not None and np.broadcast_shapes(mean.shape, info.shape) != info.shape:
+            raise InvalidValueError(
+                f"the stored feature mean of shape {mean.shape} must broadcast to the sample shape {info.shape}"
+            )
         with np.errstate(all="ignore"):  # a dummy row exposes stored values of the wrong type
             if isinstance(preprocess, TableEncoder):
                 preprocess(np.zeros(1, build_record_dtype(preprocess.columns)))

@@ -54,9 +54,8 @@ class EntryDefaults(NamedTuple):
 COMMAND_LINE = EntryDefaults(takes_any_type=False, expands_structs=False, follows_shape=False, scales_any_array=True)
 FIT_ON_PATH = EntryDefaults()
 FIT_ON_FRAME = EntryDefaults(finds_words=True)
-FIT_ON_MATRIX = EntryDefaults(
-    finds_words=True, max_table_width=100
-)  # a wider one more likely holds pixels or embeddings
+# A wider matrix more likely holds pixels or embeddings.
+FIT_ON_MATRIX = EntryDefaults(finds_words=True, max_table_width=100)
 ESTIMATOR = EntryDefaults(
     encodes_images=False,
     recognizes_pixels=False,
@@ -115,12 +114,8 @@ def choose(
     features, skipped, warnings = select_features(columns, data, given, defaults.takes_any_type)
     by_name = {column.name: column for column in columns}
     first = by_name[next(iter(features))]
-    if (
-        defaults.finds_words
-        and given.network is None
-        and first.words
-        and not (given.declares_array or given.has_columns)
-    ):
+    is_open = given.network is None and not (given.declares_array or given.has_columns)
+    if defaults.finds_words and is_open and first.words:
         features = {first.name: {"kind": "sparse_vector", **first.words}} if len(features) == 1 else features
     inputs = RuleInputs(first, features[first.name]["kind"], given, defaults)
     default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(inputs))

@@ -121,10 +121,8 @@ def _guess_string_kinds(
         if kind is not None and not are_codes:
             yield name, kind
             if isinstance(kind, Number):
-                for warning in (
-                    *list_number_warnings(name, findings, numbers, marks_ambiguous),
-                    *list_clock_warnings(name, findings, kind),
-                ):
+                number_warnings = list_number_warnings(name, findings, numbers, marks_ambiguous)
+                for warning in (*number_warnings, *list_clock_warnings(name, findings, kind)):
                     log.warning("%s", warning)
         elif reads_units and (mixed := _guess_amounts(spec, name, sample[name], findings, numbers, marks_ambiguous)):
             yield name, mixed
@@ -250,12 +248,8 @@ def adapt_spec_to_text_columns(
     """
     is_array = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or spec.image != "none"
     undeclared = [name for name in spec.features if name not in spec.columns]
-    if (
-        should_detect
-        and may_detect_text(spec)
-        and not is_array
-        and (kinds := detect_column_types(undeclared, spec.missing))
-    ):
+    is_open = should_detect and may_detect_text(spec) and not is_array
+    if is_open and (kinds := detect_column_types(undeclared, spec.missing)):
         spec = replace(spec, columns={**spec.columns, **kinds})
     if not choose_holdout or not spec.valid_fraction:
         return spec

@@ -110,9 +110,8 @@ def _resolve_files(
 
     In a table with other features, paths stay strings unless the user lists them, so that training needs no files.
     """
-    paths, ids, names = (
-        [c.name for c in columns if c.holds == form] for form in ("image paths", "image ids", "file names")
-    )
+    forms = "image paths", "image ids", "file names"
+    paths, ids, names = ([c.name for c in columns if c.holds == form] for form in forms)
     if any(column.holds == "images" for column in columns):
         return list(columns), {} if given.features else dict.fromkeys(paths + names, "it names the image files"), []
     warnings = [f"column {name!r} names files, but is read as strings: no such images are found" for name in names]

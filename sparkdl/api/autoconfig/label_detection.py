@@ -177,9 +177,10 @@ def _find_tagged_lists(
     repeats, and fixed attributes of the items, count as multi-label targets.
     """
     labels = decode_arrow_encodings(sample[label].combine_chunks())
-    if not (len(labels) and is_list(labels.type)) or not (
-        is_text(labels.type.value_type) or fits_int64(labels.type.value_type)
-    ):
+    if not (len(labels) and is_list(labels.type)):
+        return None
+    are_names = is_text(labels.type.value_type)
+    if not (are_names or fits_int64(labels.type.value_type)):
         return None
     lengths = measure_lists(labels)
     lists = {name: decode_arrow_encodings(sample[name].combine_chunks()) for name in names}
@@ -191,7 +192,6 @@ def _find_tagged_lists(
     if is_expected:
         return tagged
     tags = [row or () for row in labels.to_pylist()]
-    are_names = is_text(labels.type.value_type)
     varies = len(set(lengths)) > 1
     if not (words or are_names or varies) or not repeat_items([row for row in tags if row]):
         return None

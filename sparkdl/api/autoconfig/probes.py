@@ -59,10 +59,8 @@ def _encode_labels(labels: pa.Array) -> Array:
 def _count_ids(rows: Sequence[Sequence[Hashable]], most: int) -> Array:
     """Return the log counts (N, V) of the `most` most frequent values in each row."""
     columns = {value: i for i, (value, _) in enumerate(Counter(chain(*rows)).most_common(most))}
-    counts = [
-        np.bincount([columns[value] for value in row if value in columns], minlength=len(columns)) for row in rows
-    ]
-    return np.log1p(counts)
+    indices = ([columns[value] for value in row if value in columns] for row in rows)
+    return np.log1p([np.bincount(each, minlength=len(columns)) for each in indices])
 
 
 def _describe_amounts(rows: Sequence[Sequence[int]]) -> Array:

@@ -128,9 +128,8 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
     if depth and (is_number(element) or (depth == 1 and is_text(element))):
         holds, lists = profile_lists(name, values)
         pixel_scale = _measure_pixels(values) if holds == "array" and depth == 1 else None
-        return ColumnProfile(
-            name, dtype, holds, shape=_measure_first_value(values), lists=lists, pixel_scale=pixel_scale
-        )
+        shape = _measure_first_value(values)
+        return ColumnProfile(name, dtype, holds, shape=shape, lists=lists, pixel_scale=pixel_scale)
     kind = _find_kind(name, sample)
     is_discrete = _is_discrete(dtype) and kind != "text"
     distinct_values = len(values.unique()) if _is_discrete(dtype) else 0
@@ -262,6 +261,5 @@ def _is_saved_index(name: str, values: pa.ChunkedArray) -> bool:
     if re.fullmatch(INDEX_NAME, name):
         return True
     # A real column may have such a name too, so it must count the rows.
-    return bool(re.fullmatch(DEFAULT_NAME, name)) and values.to_pylist() in (
-        list(range(first, first + len(values))) for first in (0, 1)
-    )
+    row_numbers = (list(range(first, first + len(values))) for first in (0, 1))
+    return bool(re.fullmatch(DEFAULT_NAME, name)) and values.to_pylist() in row_numbers

@@ -286,10 +286,8 @@ def _infer_call(
     if default_loss and network == OWN_NETWORK:
         default_loss = inferred.fallback_loss or default_loss
     call = Call(source, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
-    call = call._replace(
-        hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,
-        keeps_recipe=_has_recipe(network or inferred.network),
-    )
+    hints = hints._replace(possible_codes=()) if "ambiguous" in arguments else hints
+    call = call._replace(hints=hints, keeps_recipe=_has_recipe(network or inferred.network))
     call = _explain(call, INFERRED, options, net, loss, inferred.skipped)
     return call._replace(choices=[*call.choices, inferred.format_overrides(is_folder=bool(implied))])
 

@@ -57,10 +57,8 @@ def emit_target_statistics(writer: GraphWriter, encoder: TableEncoder) -> None:
         values = _join(features[name], vocabulary).values
         positions = pc.index_in(values, vocabulary.values).fill_null(UNSEEN - FIRST).to_numpy()
         indices = np.arange(FIRST + len(values))
-        tables = {
-            "keys": np.concatenate([[MISSING, UNSEEN], FIRST + positions]),
-            "indices": np.where(indices < features[name].input_spec.size, indices, UNSEEN),
-        }
+        embedded = np.where(indices < features[name].input_spec.size, indices, UNSEEN)
+        tables = {"keys": np.concatenate([[MISSING, UNSEEN], FIRST + positions]), "indices": embedded}
         x = writer.parts[name]
         key, writer.parts[name] = (
             writer.add_node("Gather", [writer.add_weight(f"{name}/{kind}", table), x.name], x.shape)

@@ -26,7 +26,7 @@ from sparkdl.data.source.array_pairs import convert_features
 from sparkdl.data.source.frames import ArrowStream, convert_frame, is_instance, is_rdd, is_spark_frame
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.text.encoders import is_finished
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.inputs import Inputs
 
 if TYPE_CHECKING:
@@ -126,11 +126,8 @@ def _list_values(x: Any, info: DataInfo) -> Any:
         log.warning("no such path exists, so %.80r is read as a text. Pass texts in a list, and paths as a Path", x)
     elif isinstance(kinds[0], Text | Chat) and _may_be_sentence(x) and not is_one_text(x, info):
         log.warning("%.80r is read as a path. To score it as a text, pass it in a list", x)
-    if (
-        is_one_text(x, info)
-        or (isinstance(kinds[0], Chat) and is_message(first))
-        or is_instance(x, "PIL.Image", "Image")
-    ):
+    is_one_chat = isinstance(kinds[0], Chat) and is_message(first)
+    if is_one_text(x, info) or is_one_chat or is_instance(x, "PIL.Image", "Image"):
         return _list_values([x], info)
     return list(map(encode_png, x)) if is_instance(first, "PIL.Image", "Image") and info.encoders else x
 
@@ -164,8 +161,6 @@ def convert_dicts_to_dataframe(rows: Any) -> pd.DataFrame:
     if isinstance(rows, Mapping):
         single = any(pd.api.types.is_scalar(v) or is_vector(v) or isinstance(v, Mapping) for v in rows.values())
         rows = [rows] if single else {name: list(values) for name, values in rows.items()}
-    try:
+    with reraise_as(DataError, "A dict of columns must have the same number of values in each column", ValueError):
         frame = pd.DataFrame(rows, dtype=object)  # object, because pandas would turn integers with nulls into floats
-    except ValueError as e:
-        raise DataError(f"A dict of columns must have the same number of values in each column: {e}") from e
     return unify_time_columns(frame, keeps_offsets=True)

@@ -79,9 +79,8 @@ def _emit_predictions(writer: GraphWriter, model: Model, params: Array, x: Expor
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
     """Build the JSON metadata saved beside an ONNX model: each input's dtype and encoding, and the classes."""
-    inputs: dict[str, dict[str, Any]] = {
-        name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_input_dtypes(data, input_dtype).items()
-    }
+    dtypes = _choose_input_dtypes(data, input_dtype).items()
+    inputs: dict[str, dict[str, Any]] = {name: {"kind": "number", "dtype": dtype} for name, dtype in dtypes}
     if isinstance(data.preprocess, TableEncoder):
         for feature in list_exported_features(data.preprocess):
             inputs[feature.column.name] |= _describe_feature_encoding(feature)
@@ -138,9 +137,8 @@ def _emit_preprocess(
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
     raw = x
     for op, name, value in steps:
-        x = writer.add_node(
-            op, [x.name, writer.add_weight(f"input/{name}", value.astype(dtype), keep_dtype=True)], x.shape
-        )
+        constant = writer.add_weight(f"input/{name}", value.astype(dtype), keep_dtype=True)
+        x = writer.add_node(op, [x.name, constant], x.shape)
     if preprocess.keeps_padding:
         sizes = writer.add_node("Abs", [raw.name], shape)
         totals = writer.add_node("ReduceSum", [sizes.name, writer.add_int_constant(-1)], (*shape[:-1], 1), keepdims=1)
@@ -179,15 +177,11 @@ class _ColumnExporter:
     def interpolate(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
         """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""
         reached = self.writer.add_node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
-        count = self.writer.add_node(
-            "ReduceSum",
-            [_emit_cast(self.writer, reached, "bool", "float32").name, self.writer.add_int_constant(1)],
-            (1,),
-        )
+        ones = _emit_cast(self.writer, reached, "bool", "float32")
+        count = self.writer.add_node("ReduceSum", [ones.name, self.writer.add_int_constant(1)], (1,))
         index = _emit_cast(self.writer, count, "float32", "int64")
-        lower, width, base, rise = (
-            self.emit("Gather", per_bin, index) for per_bin in (knots, np.diff(knots), values, np.diff(values))
-        )
+        bin_tables = (knots, np.diff(knots), values, np.diff(values))
+        lower, width, base, rise = (self.emit("Gather", per_bin, index) for per_bin in bin_tables)
         fraction = self.emit("Clip", self.emit("Div", self.emit("Sub", x, lower), width), 0.0, 1.0)
         return self.emit("Add", base, self.emit("Mul", fraction, rise))
 
@@ -196,16 +190,14 @@ class _ColumnExporter:
         return self.writer.add_node(op, names, self.x.shape)
 
     def _add_constant(self, value: Array | float) -> str:
-        return self.writer.add_weight(
-            f"{self.x.name}/constant_{len(self.writer.weights)}", np.array(value, self.dtype), keep_dtype=True
-        )
+        name = f"{self.x.name}/constant_{len(self.writer.weights)}"
+        return self.writer.add_weight(name, np.array(value, self.dtype), keep_dtype=True)
 
 
 def _emit_sort(writer: GraphWriter, x: ExportedTensor) -> ExportedTensor:
     """Add an ONNX node that sorts the last axis of `x` in ascending order."""
-    return writer.add_multi_output_node(
-        "TopK", [x.name, writer.add_int_constant(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0
-    )[0]
+    count = writer.add_int_constant(x.shape[-1])
+    return writer.add_multi_output_node("TopK", [x.name, count], [(x.shape, x.order)] * 2, axis=-1, largest=0)[0]
 
 
 def _emit_target_scaling(
@@ -234,23 +226,20 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
         bounds = [writer.add_weight(f"asinh/clip_{s}", np.array(s * MAX_ASINH), keep_dtype=True) for s in (-1, 1)]
         t = writer.add_node("Clip", [t.name, *bounds], z.shape)
         # onnxruntime has no Sinh for doubles.
-        powers = [
-            writer.add_node("Exp", [x.name], z.shape).name for x in (t, writer.add_node("Neg", [t.name], z.shape))
-        ]
+        negated = writer.add_node("Neg", [t.name], z.shape)
+        powers = [writer.add_node("Exp", [x.name], z.shape).name for x in (t, negated)]
         doubled = writer.add_node("Sub", powers, z.shape)
         return _emit_target_scaling(writer, doubled, [width / 2 for width in loss.width], loss.center, "asinh")
     if isinstance(loss, Quantile):
         y = _emit_sort(writer, writer.add_node("Cast", [writer.restore_axis_order(z).name], z.shape, to=DOUBLE))
         for op, constant in (("Mul", np.array(float(loss.std))), ("Add", np.add(loss.mean, loss.offsets or 0.0))):
-            y = writer.add_node(
-                op, [y.name, writer.add_weight(f"output/{op}", np.asarray(constant), keep_dtype=True)], z.shape
-            )
+            operand = writer.add_weight(f"output/{op}", np.asarray(constant), keep_dtype=True)
+            y = writer.add_node(op, [y.name, operand], z.shape)
         return _emit_sort(writer, y)
     if isinstance(loss, LogLinkLoss):
         bounds = [writer.add_weight(f"output/clip_{sign}", np.array(sign * MAX_LOG_MEAN)) for sign in (-1, 1)]
-        y = writer.add_node(
-            "Exp", [writer.add_node("Clip", [writer.restore_axis_order(z).name, *bounds], z.shape).name], z.shape
-        )
+        clipped = writer.add_node("Clip", [writer.restore_axis_order(z).name, *bounds], z.shape)
+        y = writer.add_node("Exp", [clipped.name], z.shape)
         return writer.add_node("Mul", [y.name, writer.add_weight("output/Mul", np.array(loss.scale))], z.shape)
     if isinstance(loss, PerPixel | PerStep):
         z = writer.restore_axis_order(z)

@@ -110,9 +110,8 @@ class RawColumnValueEncoder:
         column = pa.array(values, from_pandas=True)
         batch = pa.record_batch([column], [self._name])
         if column.type not in self._packings:
-            self._packings[column.type] = self._info.match_training_column_types(
-                resolve_column_storage(self._info.scoring_spec, batch.schema)
-            )
+            storage = resolve_column_storage(self._info.scoring_spec, batch.schema)
+            self._packings[column.type] = self._info.match_training_column_types(storage)
         return self._info.preprocess(features_to_array(batch, self._packings[column.type])[0])
 
     def build_single_value_encoder(self) -> Callable[[Any], Sequence[float]]:

@@ -83,11 +83,8 @@ def transform(
         taken.add(normalize(name))
     spec = scorer.data.scoring_spec
     # Check the schema on the driver, where the error is easier to read than in a failed task.
-    scorer.data.match_training_column_types(
-        resolve_dataframe_storage(
-            rename_inputs_to_training_names(df, scorer.data, spec.required_columns, renamed), spec
-        )
-    )
+    as_trained = rename_inputs_to_training_names(df, scorer.data, spec.required_columns, renamed)
+    scorer.data.match_training_column_types(resolve_dataframe_storage(as_trained, spec))
     if not outputs:
         return df
     inputs = df.columns
@@ -256,9 +253,8 @@ def _rebuild_batch_from_udf_arguments(
     for i, types in enumerate(casts):
         for dtype in types:
             columns[i] = columns[i].cast(dtype)
-    return split_arrays_into_columns(
-        pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups
-    )
+    batch = pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))])
+    return split_arrays_into_columns(batch, names, groups)
 
 
 def _load_broadcast_scorer(broadcast: SharedValue[Scorer]) -> Scorer:

@@ -86,17 +86,12 @@ class Explainer:
             )
         for name in values:
             if name not in features:
-                raise ConfigError(
-                    f"baseline names {name!r}, which is not a feature. {format_suggestion(name, features)}"
-                )
+                suggestion = format_suggestion(name, features)
+                raise ConfigError(f"baseline names {name!r}, which is not a feature. {suggestion}")
         encoded = _encode_baseline_row(scorer.data, list(features), values)
-        return cls(
-            features,
-            encoded,
-            _find_explained_output_index(scorer, target),
-            _draw_feature_permutations(len(features), permutations),
-            terms=None if values else terms,
-        )
+        output = _find_explained_output_index(scorer, target)
+        ranks = _draw_feature_permutations(len(features), permutations)
+        return cls(features, encoded, output, ranks, terms=None if values else terms)
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
         """Estimate the Shapley values of N preprocessed rows with F features.

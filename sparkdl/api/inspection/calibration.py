@@ -106,29 +106,23 @@ class Calibration:
             first_bin = round(value * BINS)
             fp, tp = negatives[first_bin:].sum(), positives[first_bin:].sum()
             f1 = divide_or_zero(2 * tp, fp + tp + positives.sum())
-            metrics = (
-                _divide_or_none(tp, fp + tp),
-                _divide_or_none(tp, positives.sum()),
-                f1,
-                divide_or_zero(fp + tp, self.counts[:2].sum()),
-            )
-            table.append(ThresholdMetrics(first_bin / BINS, *metrics))
+            precision = _divide_or_none(tp, fp + tp)
+            recall = _divide_or_none(tp, positives.sum())
+            flagged = divide_or_zero(fp + tp, self.counts[:2].sum())
+            table.append(ThresholdMetrics(first_bin / BINS, precision, recall, f1, flagged))
         return table
 
     def __repr__(self) -> str:
         curve = [(f"{p:.3f}", f"{observed:.3f}", f"{rows:,.0f}") for p, observed, rows in self.curve()]
-        thresholds = [
-            (f"{row[0]:.2f}", *map(_format_optional_metric, row[1:4]), f"{row[4]:.2%}")
-            for row in self.compute_threshold_metrics()
-        ]
+        metrics = self.compute_threshold_metrics()
+        thresholds = [(f"{row[0]:.2f}", *map(_format_optional_metric, row[1:4]), f"{row[4]:.2%}") for row in metrics]
         tables = [CalibrationBin._fields, *curve], [("threshold", "precision", "recall", "F1", "flagged"), *thresholds]
         return "\n\n".join([f"predictions of {self.label!r}", *(format_table(rows, align=">") for rows in tables)])
 
     def to_json(self) -> dict[str, Any]:
         """Return the calibration curve and the threshold metrics as a JSON-serializable dict."""
-        curve, thresholds = (
-            [row._asdict() for row in rows] for rows in (self.curve(), self.compute_threshold_metrics())
-        )
+        curve = [row._asdict() for row in self.curve()]
+        thresholds = [row._asdict() for row in self.compute_threshold_metrics()]
         return {"label": self.label, "curve": curve, "thresholds": thresholds}
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -172,9 +166,8 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
         metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
     except ValueError as e:
         raise ConfigError(f"Calibration requires a classifier with two classes. {e}") from e
-    sums, _ = sum_over_data_shards(
-        scorer, data, functools.partial(sum_metrics, metrics), metrics.accumulator_size, workers
-    )
+    reducer = functools.partial(sum_metrics, metrics)
+    sums, _ = sum_over_data_shards(scorer, data, reducer, metrics.accumulator_size, workers)
     return Calibration((scorer.classes or (0, 1))[1], sums[-3 * BINS :].reshape(3, BINS))
 
 

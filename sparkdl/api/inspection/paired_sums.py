@@ -31,7 +31,7 @@ from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import ValidatedLabeledRows
 from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.nn import PerStep
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
@@ -103,10 +103,8 @@ class MultiModelEvaluator:
             loss = m.model.loss
             if isinstance(loss, PerStep):  # entities are decoded from the aligned outputs
                 loss = replace(loss, tags=tuple(map(str, targets.classes)))
-            try:
+            with reraise_as(ConfigError, origin, ValueError):
                 metric_sets.append(MetricSet(loss, metrics, shape))
-            except ValueError as e:
-                raise ConfigError(f"{origin}: {e}") from e
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
         return cls(scorers, tuple(metric_sets), specs, task, targets)
 
@@ -158,10 +156,8 @@ class MultiModelEvaluator:
         if self.contrasts:  # known anomalies count as shuffled rows do
             y = np.where(y == 1, 1.0, float(is_shuffled))
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
-        z = [
-            scorer._task.align_outputs(scorer.forward(rows), scorer.data, self.targets)
-            for scorer, rows in zip(self.models, x, strict=True)
-        ]
+        pairs = zip(self.models, x, strict=True)
+        z = [scorer._task.align_outputs(scorer.forward(rows), scorer.data, self.targets) for scorer, rows in pairs]
         if self.baseline is not None:
             constant = np.repeat(self.baseline, len(y), axis=0)
             z.append(self.task.align_outputs(constant, self.models[0].data, self.targets))
@@ -173,9 +169,8 @@ class MultiModelEvaluator:
         for name in self.slices:
             values = chunk.column(name).filter(pa.array(usable)).filter(pa.array(has_label)).dictionary_encode("encode")
             sums = self._sum_metrics_by_group(z, y, w, values.indices.to_numpy(), len(values.dictionary))
-            slices |= {
-                (name, _format_column_value(value.as_py())): sums[:, i] for i, value in enumerate(values.dictionary)
-            }
+            for i, value in enumerate(values.dictionary):
+                slices[name, _format_column_value(value.as_py())] = sums[:, i]
         return GroupedMetricSums(self._sum_metrics_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
 
     def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[ValidatedLabeledRows]:
@@ -205,9 +200,8 @@ class MultiModelEvaluator:
             rows = order[ends[i] : ends[i + 1]]
             weights = sample_weight[rows]
             for model, metric_set in enumerate(self.metric_sets):
-                metric_set.update(
-                    acc[model, i], outputs[model][rows], y[rows], weights, known=(0.0, float(weights.sum()))
-                )
+                known = 0.0, float(weights.sum())
+                metric_set.update(acc[model, i], outputs[model][rows], y[rows], weights, known=known)
         return acc
 
 
@@ -225,9 +219,8 @@ def _evaluate_on_spark(evaluator: MultiModelEvaluator, tables: Sequence[DataFram
     with translate_spark_errors(), create_backend(union).share(evaluator) as shared:
         # Every task returns a full set of sums, so use no more tasks than there are slots.
         coalesced = columns.coalesce(get_default_parallelism(union.sparkSession))
-        task_results = coalesced.mapInArrow(
-            functools.partial(_evaluate_partition, shared, groups), RESULT_SCHEMA
-        ).collect()
+        evaluate = functools.partial(_evaluate_partition, shared, groups)
+        task_results = coalesced.mapInArrow(evaluate, RESULT_SCHEMA).collect()
     totals = {i: evaluator.create_zero_metric_sums() for i in range(len(tables))}
     for i, data, keys, unknown in task_results:
         sums = from_safetensors(zlib.decompress(data))

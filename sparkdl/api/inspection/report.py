@@ -80,9 +80,8 @@ def build_report(
     record = {**record, **(outcome or {})}
     if data is not None and scorer.data.spec.has_answers:
         rows = data.rows if isinstance(data, TrainingRows) else data
-        return ModelReport(
-            (record | {"answers": describe_answers(scorer, sample_rows(scorer, rows, most=CANDIDATES))},)
-        )
+        answered = record | {"answers": describe_answers(scorer, sample_rows(scorer, rows, most=CANDIDATES))}
+        return ModelReport((answered,))
     if data is not None and not isinstance(data, TrainingRows):
         data = sample_rows(scorer, data)
         record["evaluation"] = analyze_errors(scorer, data) | {"importance": _compute_feature_importance(scorer, data)}

@@ -79,13 +79,10 @@ def _describe_inputs(
         x = Argument(column.name, column.shape, column.element)
         if column.name in varying:
             kind = spec.columns.get(column.name)
-            x = replace(
-                x,
-                shape=(max(MIN_EXAMPLE_LENGTH, *column.lengths), *column.shape[1:]),
-                varying_axis=0,
-                length_of=sources.setdefault(column.lengths, column.name),
-                padding=float(kind.padding if isinstance(kind, PaddedTensor) else _find_padding(module, spec, x.name)),
-            )
+            padding = kind.padding if isinstance(kind, PaddedTensor) else _find_padding(module, spec, x.name)
+            shape = (max(MIN_EXAMPLE_LENGTH, *column.lengths), *column.shape[1:])
+            length_of = sources.setdefault(column.lengths, column.name)
+            x = replace(x, shape=shape, varying_axis=0, length_of=length_of, padding=float(padding))
         inputs[column] = x
     return inputs
 

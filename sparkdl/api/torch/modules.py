@@ -36,7 +36,7 @@ from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_impo
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.errors import ConfigError, DataError, InvalidValueError
+from sparkdl.errors import ConfigError, DataError, InvalidValueError, reraise_as
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
@@ -409,10 +409,8 @@ def find_factory(net: Any, classes: Sequence[Label] | None) -> Callable[[], Any]
         )
 
     def build() -> Any:
-        try:
+        with reraise_as(ConfigError, f"[model] {config.function}", TypeError, ValueError):
             return factory()
-        except (TypeError, ValueError) as e:
-            raise ConfigError(f"[model] {config.function}: {e}") from e
 
     return build
 
@@ -447,10 +445,8 @@ def _check_preprocessing(spec: DataSpec) -> None:
     if spec.image != "none" and spec.shape is None:
         raise ConfigError("A PyTorch module needs the size of its images. Set data.shape to (height, width, channels).")
     for name, kind in [*spec.columns.items(), ("data.numbers", spec.numbers or Number())]:
-        if not (
-            isinstance(kind, Tensor | PaddedTensor)
-            or (isinstance(kind, Number) and kind.scale not in ("bins", "asinh"))
-        ):
+        is_plain_number = isinstance(kind, Number) and kind.scale not in ("bins", "asinh")
+        if not (is_plain_number or isinstance(kind, Tensor | PaddedTensor)):
             raise ConfigError(
                 'A PyTorch module takes the column kinds "tensor", "padded_tensor" and "number" without bins or '
                 f"asinh; {name!r} has {kind}. Encode the column first, for example with StringIndexer."

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from sparkdl.api.torch.schedulers import convert_scheduler, is_torch_scheduler, read_group
 from sparkdl.config import convert_argument_to_config
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.optim import SGD, Adadelta, AdaGrad, Adam, AdamW, Nadam, Optimizer, RMSProp, WarmUp
 from sparkdl.optim.groups import Group, GroupedOptimizer
 from sparkdl.optim.rule import ElementwiseRule
@@ -128,9 +128,8 @@ def _name_groups(optimizer: Any, module: Any) -> list[tuple[str, ...]]:
 def _list_left_out(module: Any, groups: Sequence[Sequence[str]]) -> list[str]:
     """List patterns of the parameters that have gradients, but are in no group."""
     trained = {name for names in groups for name in names}
-    return [
-        glob.escape(name) for p, name in _name_parameters(module).items() if p.requires_grad and name not in trained
-    ]
+    by_parameter = _name_parameters(module).items()
+    return [glob.escape(name) for p, name in by_parameter if p.requires_grad and name not in trained]
 
 
 def _convert_group(optimizer: Any, group: Mapping[str, Any]) -> ElementwiseRule:
@@ -153,10 +152,8 @@ def _convert_group(optimizer: Any, group: Mapping[str, Any]) -> ElementwiseRule:
         options["decoupled"] = bool(group["decoupled_weight_decay"])
     elif "decoupled_weight_decay" in group:
         rule = AdamW if group["decoupled_weight_decay"] else Adam
-    try:
+    with reraise_as(ConfigError, f"sparkdl cannot reproduce this {kind}", ValueError):
         return rule(**options, exclude_vectors=False)
-    except ValueError as e:
-        raise ConfigError(f"sparkdl cannot reproduce this {kind}: {e}") from e
 
 
 def _read_base_rates(optimizer: Any, is_scheduled: bool) -> list[float]:

@@ -99,9 +99,8 @@ def convert_scheduler(argument: Any, base_lr: float) -> Schedule:
     interval = argument.get("interval")
     intervals = ("epoch",) if is_plateau else ("step", "epoch")
     if interval not in (None, *intervals):
-        raise ConfigError(
-            f"schedule.interval must be {' or '.join(map(repr, intervals))} for {name}; got {interval!r}."
-        )
+        allowed = " or ".join(map(repr, intervals))
+        raise ConfigError(f"schedule.interval must be {allowed} for {name}; got {interval!r}.")
     if is_plateau:
         return _convert_plateau(scheduler, argument.get("monitor"), base_lr)
     options = {k: v for k, v in vars(scheduler).items() if isinstance(v, int | float) and not k.startswith("_")}

@@ -26,28 +26,27 @@ def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shar
     if not (verdict.beats_baseline and trained._task.is_classification):
         return verdict
     info = trained.data
-    gains = {
-        name: value - verdict.baseline[name] for name, value in verdict.metrics.items() if name in verdict.baseline
-    }
+    baseline = verdict.baseline
+    gains = {name: value - baseline[name] for name, value in verdict.metrics.items() if name in baseline}
     has_many = len(info.spec.label_columns) == 1 and math.prod(info.target_shape) > 1
     main = next((name for name in MAIN_METRICS if has_many and name in gains), None)
     # A constant model scores like the baseline, unless the baseline was scored on a sample.
     noise = CHANCE_SCORE / math.sqrt(verdict.sample_rows) if verdict.sample_rows < verdict.rows else 0
     may_be_constant = gains.get(main or "accuracy", 0) <= MIN_GAIN + noise
     if may_be_constant and _predicts_one_label(trained, shards, backend, verdict.split):
-        has_lower_loss = -gains["loss"] > USEFUL_LOSS_SHARE * verdict.baseline["loss"]
+        has_lower_loss = -gains["loss"] > USEFUL_LOSS_SHARE * baseline["loss"]
         ranks_well = has_lower_loss or gains.get("auc", 0) > CHANCE_SCORE / math.sqrt(verdict.sample_rows)
         verdict = replace(verdict, beats_baseline=ranks_well and not has_many, is_constant=True)
         finding = f"predicts the same label for every sampled {get_label_kind(info.spec).unit}"
     elif main is not None and gains[main] <= MIN_GAIN:
         verdict = replace(verdict, beats_baseline=False)
-        finding = f"has a {main} of {verdict.metrics[main]:.4g} against the baseline's {verdict.baseline[main]:.4g}"
+        finding = f"has a {main} of {verdict.metrics[main]:.4g} against the baseline's {baseline[main]:.4g}"
     else:
         return verdict
     weights = 'set loss.class_weights = "balanced", ' if info.classes else ""
     warning = (
         f"the model {finding}, although its loss is {verdict.metrics['loss']:.4g} against "
-        f"{verdict.baseline['loss']:.4g}. To find rare labels, {weights}train longer, or apply a lower threshold to "
+        f"{baseline['loss']:.4g}. To find rare labels, {weights}train longer, or apply a lower threshold to "
         "the probabilities"
     )
     return replace(verdict, warnings=(*verdict.warnings, warning))

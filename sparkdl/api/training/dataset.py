@@ -200,23 +200,20 @@ def apply_version(spec: DataSpec, request: FitRequest, start: StartingPoint) -> 
         requested = version_choice.apply_version(spec, request.spec, Auto())
         if request.recipe.follows_network_rules(request.settings.training, requested, is_warm_start=False):
             return requested
-    return version_choice.apply_version(
-        spec, request.spec, request.strategy, stored.spec if stored else None, is_resumed
-    )
+    stored_spec = stored.spec if stored else None
+    return version_choice.apply_version(spec, request.spec, request.strategy, stored_spec, is_resumed)
 
 
 def explain_preparation(request: FitRequest, prepared: DataSpec, start: StartingPoint) -> list[Decision]:
     """Return the decisions on the `DataSpec` that precede reading the rows."""
     is_stored = start.known is not None or request.encoding is not None
+    task_source = sources.Source("the task", type(choose_task(prepared, None)).__module__)
+    version_source = STORED_MODEL if is_stored else version_choice.SOURCE
     return [
         Decision(INFERRED, {"data": request.spec}),
-        Decision(
-            sources.Source("the task", type(choose_task(prepared, None)).__module__), {"loss": request.settings.loss}
-        ),
+        Decision(task_source, {"loss": request.settings.loss}),
         Decision(request.recipe.name_rule(prepared), {"data": prepared}),
-        Decision(
-            STORED_MODEL if is_stored else version_choice.SOURCE, {"data": apply_version(prepared, request, start)}
-        ),
+        Decision(version_source, {"data": apply_version(prepared, request, start)}),
     ]
 
 
@@ -336,11 +333,8 @@ def _describe_given(request: FitRequest) -> dict[str, Any]:
     """Collect the same settings as the user gave them, without any default."""
     settings = request.settings
     components = {name: getattr(settings, name) for name in ("loss", "optimizer", "schedule")}
-    others = {
-        key: value
-        for key, value in _flatten_request(request, request.spec).items()
-        if key.partition(".")[0] not in components
-    }
+    flattened = _flatten_request(request, request.spec).items()
+    others = {key: value for key, value in flattened if key.partition(".")[0] not in components}
     # As one value, so that an added argument counts as a change.
     network = flatten_settings(**flatten_network(settings.net))
     others |= flatten_settings(**components) | {"model": network, "valid": request.valid is not None}

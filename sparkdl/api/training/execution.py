@@ -164,10 +164,8 @@ def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]
     try:
         dataset.shards.delete()
         final = replace(placement, spreads_copies=False)  # which has been done
-        yield (
-            replace(plan, fit_spec=plan.fit_spec.with_shard_sizes(shards.info), placement=final),
-            replace(dataset, shards=shards, placement=final),
-        )
+        regrouped = replace(plan, fit_spec=plan.fit_spec.with_shard_sizes(shards.info), placement=final)
+        yield regrouped, replace(dataset, shards=shards, placement=final)
     finally:
         shards.delete()
 

@@ -81,22 +81,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+NetworkDescription = str | os.PathLike[str] | Mapping[str, Any] | ModelConfig
+
 
 @explain_unsupported_keywords(ARGUMENT_HINTS)
 @accept_separate_labels
 @warn_once()
 def fit(
     data: Dataset,
-    net: Layer
-    | list[Layer]
-    | Build
-    | str
-    | os.PathLike[str]
-    | Mapping[str, Any]
-    | ModelConfig
-    | Preset
-    | ImportedNetwork
-    | None = None,
+    net: Layer | list[Layer] | Build | NetworkDescription | Preset | ImportedNetwork | None = None,
     spec: DataSpec | HistorySpec | Mapping[str, Any] | None = None,
     *,
     label: str | Sequence[str] | None = None,

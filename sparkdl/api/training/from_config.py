@@ -78,12 +78,5 @@ def build_fit_settings(config: Config) -> FitSettings:
 def build_checkpoint_config(config: Config, folder: str) -> CheckpointPlan:
     """Build a `CheckpointPlan` for `folder` from a configuration's [checkpoint] section."""
     section = config.checkpoint
-    return CheckpointPlan(
-        folder,
-        section.every_steps or None,
-        section.every_epochs or None,
-        section.keep_last,
-        section.keep_best,
-        section.mode,
-        section.resume,
-    )
+    intervals = section.every_steps or None, section.every_epochs or None
+    return CheckpointPlan(folder, *intervals, section.keep_last, section.keep_best, section.mode, section.resume)

@@ -93,9 +93,8 @@ def find_originals(rows: Rows) -> Array | None:
     repeated = np.count_nonzero(np.bincount(originals) > 1)
     if len(numbers) > (1 - MAX_CONFLICTS) * len(originals):
         return originals
-    conflicts = len({(number, y.tobytes()) for number, y in zip(originals.tolist(), rows.y, strict=True)}) - len(
-        numbers
-    )
+    pairs = {(number, y.tobytes()) for number, y in zip(originals.tolist(), rows.y, strict=True)}
+    conflicts = len(pairs) - len(numbers)
     distinct = cells[np.unique(originals, return_index=True)[1]]
     entropies = accumulate(map(_measure_entropy, distinct.T))
     is_identified = any(total > 2 * math.log(len(distinct)) for total in entropies)

@@ -31,9 +31,8 @@ def sum_labels(
     empty = statistics.with_totals(CellSums.create_empty(targets, int(min(budget, NO_LIMIT // 2))))
     depth = choose_tree_depth(shards)
     groups = len(statistics.groups)
-    step = (
-        groups if baseline else max(1, int(JOB_VALUES / (2 + targets) / min(shards.info.train_rows, FAN_IN * budget)))
-    )
+    cells = min(shards.info.train_rows, FAN_IN * budget)
+    step = groups if baseline else max(1, int(JOB_VALUES / (2 + targets) / cells))
     with backend.share(replace_statistics(shards.info, empty)) as shared:
         counts = (partial(_count_shard, shared, baseline, slice(i, i + step)) for i in range(0, groups, step))
         first, *others = (backend.tree_aggregate(shards, count, CellSums.add, depth) for count in counts)

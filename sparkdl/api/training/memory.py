@@ -184,9 +184,8 @@ def has_headroom_for_workers(
     callbacks: Sequence[Callback] = (),
 ) -> bool:
     """Return whether the hosts have ample memory for one worker per shard, with microbatches of one row."""
-    return all(
-        demand.has_headroom(1) for demand in _measure_demands(task, strategy, shards, backend, freeze, callbacks)
-    )
+    demands = _measure_demands(task, strategy, shards, backend, freeze, callbacks)
+    return all(demand.has_headroom(1) for demand in demands)
 
 
 def _measure_demands(

@@ -198,9 +198,8 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     if isinstance(fit_spec.model.net, OperatorGraph):
         check_buffer_rules(fit_spec.model.net, plan.strategy, plan.workers)
         plan = replace(plan, freeze=[*plan.freeze, *list_idle_parameters(fit_spec.model.net, fit_spec, plan.workers)])
-        plan = replace(
-            plan, depends_on_workers=depends_on_workers(fit_spec.model.net, fit_spec, plan.strategy, plan.workers)
-        )
+        is_dependent = depends_on_workers(fit_spec.model.net, fit_spec, plan.strategy, plan.workers)
+        plan = replace(plan, depends_on_workers=is_dependent)
     if module is None or not fit_spec.training.verify_import:
         return plan
     read_rows = partial(read_first_rows, dataset.shards, dataset.backend)
@@ -216,9 +215,8 @@ def _has_plain_checkpoint(module: Any, start: StartingPoint) -> bool:
     """Return whether the fit resumes a network that an earlier release imported with other variables or bounds."""
     if start.checkpoint is None or replace(module.graph, branches=()) == module.plain_net:
         return False
-    return (
-        flatten_settings(model=module.plain_net) == start.saved_network_config != flatten_settings(model=module.graph)
-    )
+    saved = start.saved_network_config
+    return flatten_settings(model=module.plain_net) == saved != flatten_settings(model=module.graph)
 
 
 def plan_for_data(
@@ -246,9 +244,8 @@ def plan_for_data(
     fit_spec = choice.fit_spec
     strategy, workers, reason = protect_batch_norm(wanted, cluster, fit_spec, actual)
     placement = cluster.place(workers)
-    warn_of_waste(
-        cluster, fit_spec, actual, workers, constraints.batch_setting if info.train_rows > MANY_ROWS else None
-    )
+    fixed_by = constraints.batch_setting if info.train_rows > MANY_ROWS else None
+    warn_of_waste(cluster, fit_spec, actual, workers, fixed_by)
     _warn_of_empty_virtual_workers(fit_spec.training)
     warn_of_few_negatives(fit_spec, strategy, len(placement.rank_by_partition))
     departures = [*departures, *_object_to_augmentation(fit_spec, info), *_explain_batches(synchronous, fit_spec)]

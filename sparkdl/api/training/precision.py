@@ -41,12 +41,10 @@ def with_precision(fit_spec: FitSpec, precision: Precision) -> FitSpec:
 
 def adopt_precision(plan: FitPlan, precision: Precision) -> FitPlan:
     """Return the plan with the precision that "auto" has chosen, for its further networks and its settings."""
-    return replace(
-        plan,
-        fit_spec=with_precision(plan.fit_spec, precision),
-        synchronous=plan.synchronous and with_precision(plan.synchronous, precision),
-        decisions=[*plan.decisions, Decision(SOURCE, {"training.precision": precision})],
-    )
+    fit_spec = with_precision(plan.fit_spec, precision)
+    synchronous = plan.synchronous and with_precision(plan.synchronous, precision)
+    decisions = [*plan.decisions, Decision(SOURCE, {"training.precision": precision})]
+    return replace(plan, fit_spec=fit_spec, synchronous=synchronous, decisions=decisions)
 
 
 def choose_precision(fit_spec: FitSpec, params: Array, shards: Shards, backend: Backend) -> Precision:

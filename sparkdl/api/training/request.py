@@ -132,9 +132,8 @@ def resolve_arguments(
         data_spec = preset.choose_task(data_spec)
     if task is not None:
         metrics: Any = settings.metrics
-        checked: Sequence[Metric] = task.check_fit(
-            get_network_options(settings.net), settings.loss, metrics, valid is not None
-        )
+        options = get_network_options(settings.net)
+        checked: Sequence[Metric] = task.check_fit(options, settings.loss, metrics, valid is not None)
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
     plan = to_checkpoint_plan(checkpoints)
     if not knows_task and weights is None:

@@ -37,7 +37,7 @@ from sparkdl.data.spec import SCALING
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.defaults.resuming import build_record, find_stored_values
 from sparkdl.defaults.version_choice import inherit_preprocessing_defaults
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Layout, OperatorGraph, has_affine_output
 from sparkdl.nn.bags import BAG_PREFIX, infer_tabular_arguments
@@ -287,9 +287,8 @@ class StartingPoint:
             batch_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("batches"), batches)
             # A run that resumes from its own folder keeps its settings each time that it moves on to other rows.
             is_explicit = self.plan is not None and self.plan.resume == self.plan.folder
-            replace(self, same=self.same and not is_explicit).check_checkpoint_compatibility(
-                [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
-            )
+            changes = [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
+            replace(self, same=self.same and not is_explicit).check_checkpoint_compatibility(changes)
         inputs = choose_input_recipe(info)
         frozen = [*inputs.list_frozen_patterns(task), *frozen]
         task, pretrained, input_metadata = inputs.initialize(task, self.weights is not None, self.checkpoint)
@@ -309,17 +308,14 @@ class StartingPoint:
         frozen = [*frozen, *map(glob.escape, task.model.net.list_constant_names())]
         task = replace(task, model=task.model.without_initial_values())  # the workers get `params`
         if frozen:
-            try:
+            with reraise_as(ConfigError, "model.freeze", ValueError):
                 model, params = freeze_pretrained(task.model, params, frozen, pretrained)
-            except ValueError as e:
-                raise ConfigError(f"model.freeze: {e}") from e
             if self.checkpoint is not None:
                 model = restore_frozen_weights(model, backend, self.checkpoint)
             task = replace(task, model=model)
         layout = task.model.layout
-        run = TrainState(
-            params, task.optimizer.init(params[: layout.num_trainable]), schedule_state=task.schedule.init()
-        )
+        schedule_state = task.schedule.init()
+        run = TrainState(params, task.optimizer.init(params[: layout.num_trainable]), schedule_state=schedule_state)
         if self.plan is None:
             return task, run, None
         about = {
@@ -348,9 +344,8 @@ class StartingPoint:
             if not task.step_offset:
                 _warn_of_schedule_change(self.checkpoint, task, run)
             # Mid-epoch sums are unusable if the metrics have changed, or if version 0.1.0 did not center R2.
-            uncentered = (
-                task.metrics.target_mean_for_r2 is not None and self.checkpoint.get_run_metadata("total_steps") is None
-            )
+            is_early = self.checkpoint.get_run_metadata("total_steps") is None
+            uncentered = is_early and task.metrics.target_mean_for_r2 is not None
             if uncentered or run.epoch_metrics.shape != task.metrics.create_accumulator().shape:
                 run.epoch_metrics = task.metrics.create_accumulator()
         # The average of the weights counts toward the disk space that a checkpoint needs.
@@ -461,12 +456,8 @@ def find_starting_point(
         settings, plan, saved, checkpoint, same, known, revision=revision, given=given, stored_values=values
     )
     if checkpoint is not None:
-        start.check_checkpoint_compatibility(
-            [
-                *describe_hyperparameter_changes(stored, settings),
-                *_describe_epoch_count_conflict(checkpoint, epochs),
-            ]
-        )
+        changes = describe_hyperparameter_changes(stored, settings)
+        start.check_checkpoint_compatibility([*changes, *_describe_epoch_count_conflict(checkpoint, epochs)])
         if checkpoint.is_legacy:
             log.warning(
                 "%s was written by an early release that recorded neither data nor hyperparameters; assuming that "
@@ -550,9 +541,8 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainSt
     """Warn if resuming with a different number of epochs changes the current learning rate, as with cosine decay."""
     if (old_total := checkpoint.get_run_metadata("total_steps")) is not None:
         step = run.step
-        old_rate = task.optimizer.lr * task.schedule.compute_lr_factor(
-            step, task.steps_per_epoch, old_total, run.schedule_state
-        )
+        factor = task.schedule.compute_lr_factor(step, task.steps_per_epoch, old_total, run.schedule_state)
+        old_rate = task.optimizer.lr * factor
     elif len(run.history) and task.schedule.monitored_metric is None:  # version 0.1.0 recorded only each epoch's rate
         record = run.history[-1]
         step = record["step"] - (0 if checkpoint.is_legacy else 1)

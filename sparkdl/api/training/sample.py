@@ -259,11 +259,8 @@ def _score(model: Model, params: Array, info: DataInfo, metrics: MetricSet, firs
 def _merge(parts: Sequence[_Part], info: DataInfo) -> SplitSample:
     labels = [part.targets for part in parts if part.targets is not None]
     features = [part.features for part in parts if part.features is not None]
-    return SplitSample(
-        sum(len(part.y) for part in labels),
-        _concatenate(labels, info),
-        _concatenate(features, info) if features else None,
-    )
+    rows = sum(len(part.y) for part in labels)
+    return SplitSample(rows, _concatenate(labels, info), _concatenate(features, info) if features else None)
 
 
 def _concatenate(parts: Sequence[RawRowArrays], info: DataInfo) -> Rows:

@@ -120,11 +120,9 @@ class FitSettings:
 
         A component is None if the network's hyperparameter preset will choose it from the data.
         """
-        return (
-            self._user_specified_components
-            if self.hyperparameter_preset
-            else self._apply_defaults(self._user_specified_components)
-        )
+        if self.hyperparameter_preset:
+            return self._user_specified_components
+        return self._apply_defaults(self._user_specified_components)
 
     @property
     def should_detect_text_columns(self) -> bool:
@@ -133,17 +131,15 @@ class FitSettings:
 
     @property
     def _user_specified_components(self) -> FitComponents:
-        loss, optimizer, schedule = (
-            cast(Any, None if isinstance(v, Mapping) else v) for v in (self.loss, self.optimizer, self.schedule)
-        )
+        sections = self.loss, self.optimizer, self.schedule
+        loss, optimizer, schedule = (cast(Any, None if isinstance(v, Mapping) else v) for v in sections)
         return FitComponents(loss, optimizer, schedule, self.training, self.callbacks)
 
     @property
     def components_by_config_section(self) -> dict[str, Any]:
         """The loss, optimizer, schedule and training options, as a dict keyed by configuration section name."""
-        sections = self.resolved_components._asdict() | (
-            self._optimizer_and_schedule_overrides if self.hyperparameter_preset else {}
-        )
+        overrides = self._optimizer_and_schedule_overrides if self.hyperparameter_preset else {}
+        sections = self.resolved_components._asdict() | overrides
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
     def adapt_data_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
@@ -186,11 +182,8 @@ class FitSettings:
         chosen = self._apply_defaults(plain.fill_plain_defaults(filled, info.spec))
         # With the user's overrides applied, those keys keep the user as their source.
         by_recipe = {name: getattr(chosen, name) for name, value in filled._asdict().items() if value is not None}
-        decisions = [
-            Decision(recipe.name_rule(info.spec), by_recipe | {"training": filled.training}),
-            Decision(plain.SOURCE, chosen._asdict()),
-            *recipe.explain_network(info, origin),
-        ]
+        of_recipe = Decision(recipe.name_rule(info.spec), by_recipe | {"training": filled.training})
+        decisions = [of_recipe, Decision(plain.SOURCE, chosen._asdict()), *recipe.explain_network(info, origin)]
         assert chosen.loss is not None
         requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss).choose_metrics_for_data(info)
         metrics = bind_functions(recipe.choose_metrics(info, requested, chosen.loss), info.classes)
@@ -259,10 +252,8 @@ class FitSettings:
     def _apply_defaults(self, components: FitComponents) -> FitComponents:
         """Fill in the default loss, optimizer and schedule where unset, then apply overrides such as {"lr": 0.01}."""
         filled = components.with_defaults()
-        new = {
-            section: apply_overrides(section, getattr(filled, section), keys)
-            for section, keys in self._optimizer_and_schedule_overrides.items()
-        }
+        overrides = self._optimizer_and_schedule_overrides
+        new = {section: apply_overrides(section, getattr(filled, section), keys) for section, keys in overrides.items()}
         return filled._replace(**new)
 
 

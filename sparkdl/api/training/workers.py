@@ -194,9 +194,8 @@ def _estimate_by_count(cluster: Cluster, task: FitSpec, workload: Workload) -> d
     rows_interact = task.training.mixup or (workload.batch_norms and not _can_synchronize(cluster, task))
     limit = workload.batch_size // (AMPLE_ROWS if rows_interact and not task.training.virtual_workers else 1)
     most = max(1, min(cluster.most, limit))
-    counts = sorted(
-        {most, *(1 << k for k in range(most.bit_length())), *(3 << k for k in range((most // 3).bit_length()))}
-    )
+    triples = (3 << k for k in range((most // 3).bit_length()))
+    counts = sorted({most, *(1 << k for k in range(most.bit_length())), *triples})
     return {count: _estimate_fit_s(cluster, task, workload, count) for count in counts}
 
 

@@ -17,7 +17,7 @@ import numpy as np
 from sparkdl.api.training.balance import can_balance
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import DataInfo
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, EmbeddingBag, Model
 from sparkdl.nn.containers.sequential import iter_layers
@@ -207,10 +207,8 @@ def find_frozen_parameters(task: FitSpec, freeze: Sequence[str]) -> set[str]:
     model = task.model
     freeze = [*choose_input_recipe(task.info).list_frozen_patterns(task), *freeze]
     shapes = model.layout.shapes()
-    try:
+    with reraise_as(ConfigError, "model.freeze", ValueError):
         return set(match_parameters(shapes, freeze))
-    except ValueError as e:
-        raise ConfigError(f"model.freeze: {e}") from e
 
 
 def _count_updated_parameters(task: FitSpec, frozen: Collection[str], rows: int, lookups_per_row: float) -> float:
