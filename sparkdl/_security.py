@@ -62,10 +62,9 @@ def parse_security(properties: Mapping[str, str]) -> Security:
     values = {key: value for key, value in values.items() if value}
     enabled = {key for key, value in values.items() if value.strip().lower() != "false"}
     ssl_keys = [key for key in UI_SSL_KEYS if key in values][:1]
-    add_site_patterns(
-        {key: values[key] for key in OPTION_REDACTION_KEYS if key in values},
-        {key: values[key] for key in TEXT_REDACTION_KEYS if key in values},
-    )
+    option_patterns = {key: values[key] for key in OPTION_REDACTION_KEYS if key in values}
+    text_patterns = {key: values[key] for key in TEXT_REDACTION_KEYS if key in values}
+    add_site_patterns(option_patterns, text_patterns)
     return Security(
         encrypts_disks=DISK_KEY in enabled,
         encrypts_network=not enabled.isdisjoint(NETWORK_KEYS),

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
 
+from sparkdl._counting import use_value
 from sparkdl.errors import Cancelled, TrainingError
 
 log = logging.getLogger(__name__)
@@ -71,11 +72,8 @@ def get_stop_request() -> StopRequest:
 def use_stop_request(request: StopRequest | None = None) -> Iterator[StopRequest]:
     """Make `request` this thread's stop request. By default, join the enclosing operation or begin one."""
     request = request or get_stop_request()
-    token = _current.set(request)
-    try:
+    with use_value(_current, request):
         yield request
-    finally:
-        _current.reset(token)
 
 
 @contextmanager

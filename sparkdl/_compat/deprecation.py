@@ -133,9 +133,8 @@ def _wrap_function(
             raise
 
     aliases = {**getattr(function, "renamed_arguments", {}), **renames}
-    vars(call_with_current_arguments).update(
-        __signature__=_build_signature_with_deprecated_keywords(function, renames), renamed_arguments=aliases
-    )
+    signature = _build_signature_with_deprecated_keywords(function, renames)
+    vars(call_with_current_arguments).update(__signature__=signature, renamed_arguments=aliases)
     return call_with_current_arguments
 
 
@@ -225,11 +224,8 @@ def alias_member(cls: type, old: str, new: str) -> None:
     call_renamed_method.__name__ = old
     call_renamed_method.__doc__ = get_renamed_member.__doc__ = f"Deprecated alias of `{new}`."
     if isinstance(target, staticmethod):
-        setattr(
-            cls,
-            old,
-            staticmethod(functools.update_wrapper(lambda *a, **k: call_renamed_method(cls, *a, **k), function)),
-        )
+        forward = functools.update_wrapper(lambda *a, **k: call_renamed_method(cls, *a, **k), function)
+        setattr(cls, old, staticmethod(forward))
     elif isinstance(target, classmethod) or inspect.isfunction(target):
         functools.update_wrapper(call_renamed_method, function, assigned=())  # copies the signature
         vars(call_renamed_method).pop("__isabstractmethod__", None)
@@ -272,9 +268,8 @@ def _can_override(member: Any, inherited: Any) -> bool:
         return not (isinstance(member, dict | list | set) or (is_data and inspect.isfunction(inherited)))
     try:
         parameters = inspect.signature(inherited).parameters.values()
-        inspect.signature(member).bind_partial(
-            *(p for p in parameters if p.default is p.empty and p.kind < p.VAR_POSITIONAL)
-        )
+        required = (p for p in parameters if p.default is p.empty and p.kind < p.VAR_POSITIONAL)
+        inspect.signature(member).bind_partial(*required)
     except TypeError:
         return False
     return True

@@ -154,9 +154,8 @@ def _add_deprecated_names(module: ModuleType) -> None:
         owner, old = path.split(".")
         alias_member(getattr(module, owner), old, new)
     namespace = vars(module)
-    namespace["__getattr__"] = functools.partial(
-        _resolve_deprecated_attribute, module.__name__, namespace.get("__getattr__")
-    )
+    fallback = namespace.get("__getattr__")
+    namespace["__getattr__"] = functools.partial(_resolve_deprecated_attribute, module.__name__, fallback)
     if "__path__" in namespace and "__all__" in namespace:  # `from package import *` keeps providing the old names
         namespace["__all__"] = [*list_public_names(module), *_NAMES.get(module.__name__, ())]
 

@@ -59,13 +59,8 @@ class Cost:
         return Cost(n * self.madds, n * self.work, self.depth, n * self.moved, n * self.parameters)
 
     def _add_with_critical_path(self, other: Cost, depth: int) -> Cost:
-        return Cost(
-            self.madds + other.madds,
-            self.work + other.work,
-            depth,
-            self.moved + other.moved,
-            self.parameters + other.parameters,
-        )
+        parameters = self.parameters + other.parameters
+        return Cost(self.madds + other.madds, self.work + other.work, depth, self.moved + other.moved, parameters)
 
 
 def compute_reduction_depth(n: int) -> int:

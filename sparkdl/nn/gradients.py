@@ -80,11 +80,9 @@ class Gradients(MutableMapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         accumulator = self.places[name]
-        return (
-            accumulator.get_initialized_array()
-            if isinstance(accumulator, (LazilyZeroedGradient, FrozenGradientPlaceholder))
-            else accumulator
-        )
+        if isinstance(accumulator, (LazilyZeroedGradient, FrozenGradientPlaceholder)):
+            return accumulator.get_initialized_array()
+        return accumulator
 
     def get(self, name: str, default: Any = None) -> Any:
         return self[name] if name in self.places else default  # Mapping.get raises and catches for a missing name

@@ -79,9 +79,8 @@ def format_parameter_table(model: Model) -> UnquotedReprString:
         for name, value in layout.constants.items()
     ]
     total = ("total", "", f"{layout.num_parameters:,}", "")
-    return UnquotedReprString(
-        _format_table_with_totals(("parameter", "shape", "size", "trainable"), rows, total, "<<><")
-    )
+    table = _format_table_with_totals(("parameter", "shape", "size", "trainable"), rows, total, "<<><")
+    return UnquotedReprString(table)
 
 
 def _build_layer_rows(container: Container, in_shape: Shape, indent: str, detailed_cost: bool) -> Iterator[Row]:

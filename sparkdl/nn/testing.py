@@ -54,9 +54,8 @@ def check_layer(layer: Layer, in_shape: Shape, seed: int = 0) -> None:
     _check_shape("backward returns a dx", x.shape, dx)
 
     v = rng.standard_normal(x.shape)
-    _check_derivative(
-        "the input gradient dx", np.vdot(dx, v), _estimate_derivative(dy, lambda e: forward(vec, x + e * v)[0])
-    )
+    estimate = _estimate_derivative(dy, lambda e: forward(vec, x + e * v)[0])
+    _check_derivative("the input gradient dx", np.vdot(dx, v), estimate)
     for segment in layout.trainable_segments:
         v = np.zeros_like(vec)
         v[segment.start : segment.stop] = rng.standard_normal(segment.stop - segment.start)

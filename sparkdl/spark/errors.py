@@ -135,12 +135,9 @@ def _format_install_advice(module: str) -> str:
     connect = session is not None and is_connect_session(session)
     if module == "sparkdl":
         archive = "dist/sparkdl.zip"
-        shipping = (
-            f'call spark.addArtifacts("{archive}", pyfile=True)' if connect else f"submit with --py-files {archive}"
-        )
-        shipping += " (`make dist` builds it)"
+        how = f'call spark.addArtifacts("{archive}", pyfile=True)' if connect else f"submit with --py-files {archive}"
+        shipping = f"{how} (`make dist` builds it)"
     else:
-        shipping = "if it is pure Python, " + (
-            "pass its file to spark.addArtifacts(..., pyfile=True)" if connect else "submit it with --py-files"
-        )
+        how = "pass its file to spark.addArtifacts(..., pyfile=True)" if connect else "submit it with --py-files"
+        shipping = f"if it is pure Python, {how}"
     return f"Install {module} on every node, {shipping}, or set PYSPARK_PYTHON to an interpreter that has it."

@@ -40,16 +40,13 @@ def list_usable_executors(context: SparkContext) -> dict[str, Executor]:
         return {}
     backend = scala.schedulerBackend()
     most = count_resource_slots(context)  # `maxTasks` counts only the cores
-    return {
-        each.id(): Executor(
-            each.hostPort().rpartition(":")[0],
-            min(each.maxTasks(), most),
-            each.activeTasks(),
-            each.addTime().getTime() / 1000,
-        )
-        for each in _list_executors(context)
-        if each.maxTasks() and not each.isExcluded() and backend.isExecutorActive(each.id())
-    }
+    usable = {}
+    for each in _list_executors(context):
+        if each.maxTasks() and not each.isExcluded() and backend.isExecutorActive(each.id()):
+            host = each.hostPort().rpartition(":")[0]
+            added_at = each.addTime().getTime() / 1000
+            usable[each.id()] = Executor(host, min(each.maxTasks(), most), each.activeTasks(), added_at)
+    return usable
 
 
 def count_resource_slots(context: SparkContext) -> float:

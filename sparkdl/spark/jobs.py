@@ -180,9 +180,8 @@ class SparkJobTracker:
             # The kill cannot reach a silent host, and tasks would wait for minutes to fetch that executor's blocks.
             with suppress(Exception):  # these are internal APIs, which a vendor's Spark may change
                 jvm = get_jvm(self._context)
-                reason = jvm.org.apache.spark.scheduler.ExecutorProcessLost(
-                    "no answer", jvm.scala.Option.empty(), False
-                )
+                scheduler = jvm.org.apache.spark.scheduler
+                reason = scheduler.ExecutorProcessLost("no answer", jvm.scala.Option.empty(), False)
                 self._scala.schedulerBackend().removeExecutor(executor, reason)
 
     def iter_stage_infos(self) -> Iterator[tuple[int, Any]]:

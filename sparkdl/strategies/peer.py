@@ -6,12 +6,13 @@ import logging
 import secrets
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, Protocol
 
+from sparkdl._typing import Array
 from sparkdl.backends.base import (
     Backend,
     ProcessGroupCredentials,
@@ -329,11 +330,9 @@ class PeerStrategy(Strategy, ABC):
                 remote_shapes=remote,
             )
             shared = stack.enter_context(backend.share(job))
-            partitions = (
-                [arrays.items()]
-                if parts is None
-                else [parts.iter_partition_arrays(k, arrays) for k in range(len(parts.parts))]
-            )
+            partitions: Sequence[Iterable[tuple[str, Array]]] = [arrays.items()]
+            if parts is not None:
+                partitions = [parts.iter_partition_arrays(k, arrays) for k in range(len(parts.parts))]
             states = [{name: stack.enter_context(backend.share(a)) for name, a in part} for part in partitions]
             driver = DriverAddress(group, (backend.driver_host, coordinator.port), network, max_answer_bytes=limit)
             with loop.save_if_failing():
@@ -422,11 +421,9 @@ class PeerStrategy(Strategy, ABC):
     ) -> int:
         """Return the number of workers that could run now, between `current_workers` and `requested_workers`."""
         slots = None if current_workers == requested_workers else backend.poll_slot_count()
-        return (
-            current_workers
-            if slots is None
-            else max(current_workers, self._count_valid_workers(task, min(slots, requested_workers)))
-        )
+        if slots is None:
+            return current_workers
+        return max(current_workers, self._count_valid_workers(task, min(slots, requested_workers)))
 
     def _count_valid_workers(self, task: FitSpec, slots: int) -> int:
         """Return the most workers that fit the slots and that the strategy's options allow, or 0."""

@@ -166,9 +166,8 @@ class BaggingRules:
     def _can_rotate_folds(self, fit_spec: FitSpec) -> bool:
         """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
         info = fit_spec.info
-        is_random = self.constraints.has_default_split and not (
-            info.spec.valid_column or info.spec.valid_time or info.spec.key
-        )
+        has_own_split = info.spec.valid_column or info.spec.valid_time or info.spec.key
+        is_random = self.constraints.has_default_split and not has_own_split
         return is_random and not get_task(info, fit_spec.model.loss).calibrates and info.valid_rows > 0
 
     def _explain_single_network(self, fit_spec: FitSpec) -> list[str]:
@@ -221,10 +220,6 @@ def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
 def shorten_patience(callbacks: Sequence[Callback], given: Sequence[Callback], training: Training) -> list[Callback]:
     """Make the default early stopping less patient if the weights are averaged, which smooths the validation curve."""
     patience = max(MIN_PATIENCE, round(PATIENCE_SHARE * training.epochs))
-    is_default = not any(isinstance(callback, EarlyStopping) for callback in given)
-    return [
-        replace(callback, patience=patience)
-        if is_default and training.ema_decay and isinstance(callback, EarlyStopping)
-        else callback
-        for callback in callbacks
-    ]
+    if not training.ema_decay or any(isinstance(callback, EarlyStopping) for callback in given):
+        return list(callbacks)
+    return [replace(each, patience=patience) if isinstance(each, EarlyStopping) else each for each in callbacks]

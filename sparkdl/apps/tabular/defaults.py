@@ -194,9 +194,8 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
         preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
     )
     patience = max(8, round(preset.patience_share * training.epochs))
-    stopping = EarlyStopping(
-        choose_monitored_metric(get_task(info, loss), loss, TABULAR.select(info.spec)), patience=patience
-    )
+    monitor = choose_monitored_metric(get_task(info, loss), loss, TABULAR.select(info.spec))
+    stopping = EarlyStopping(monitor, patience=patience)
     can_stop = info.valid_rows and info.can_select_epoch
     keep_callbacks = not can_stop or any(isinstance(c, EarlyStopping) for c in components.callbacks)
     return FitComponents(

@@ -94,9 +94,8 @@ def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[s
     """Read the sizes from a saved tabular network's flat configuration, and a rate if `dropout` would not fit it."""
     kinds = map_layer_types_to_config_keys(saved_network_config)
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}
-    sizes = {
-        name: saved_network_config[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds
-    }
+    keys = {name: f"{kinds[kind]}.{key}" for kind, (name, key) in sources.items() if kind in kinds}
+    sizes = {name: saved_network_config[key] for name, key in keys.items()}
     if "table_embedding" in kinds:  # a network of 0.4.0 lacks the key
         sizes["frequency_scale"] = saved_network_config.get(f"{kinds['table_embedding']}.frequency_scale", 0.0)
     stored = {name: saved_network_config.get(f"{SAVED_SIZES}.{name}") for name in ("bags", "frequency_scale")}

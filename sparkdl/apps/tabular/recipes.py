@@ -76,9 +76,8 @@ class DefaultRecipe(Recipe):
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
         task = choose_task(spec, loss)
-        return defaults.choose_search_metric(
-            task, loss or SoftmaxCrossEntropy(), spec, varies_loss(searched_keys)
-        ), None
+        metric = defaults.choose_search_metric(task, loss or SoftmaxCrossEntropy(), spec, varies_loss(searched_keys))
+        return metric, None
 
 
 class TabularRecipe(DefaultRecipe):

@@ -67,9 +67,8 @@ def estimate_task_capacity(
         limits.append(read_int_setting("dynamicAllocation.maxExecutors") * per_executor)
     limit = min((max(count, current_slots) for count in limits if count), default=None)
     executors = max(DEFAULT_EXECUTORS, *map(read_int_setting, INITIAL_EXECUTORS))
-    default = max(
-        current_slots, min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors) * per_executor
-    )
+    executors = min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors)
+    default = max(current_slots, executors * per_executor)
     return TaskSlots(current_slots, True, within, default=min(default, limit or default), limit=limit)
 
 

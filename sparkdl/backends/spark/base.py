@@ -231,9 +231,8 @@ class BaseSparkBackend(ABC):
         pace = pace or AdaptiveTimeout()
         count = len(shards.handles)
         try:
-            total = self._run_with_retries(
-                shards, partial(compute_or_skip, fn), partial(add_or_defer, plus), depth, pace
-            )
+            compute = partial(compute_or_skip, fn)
+            total = self._run_with_retries(shards, compute, partial(add_or_defer, plus), depth, pace)
         except TrainingError as error:
             if depth == 1 or "spark.driver.maxResultSize" not in str(error):  # deferred terms may exceed that limit
                 raise

@@ -96,9 +96,8 @@ class ColumnExtent:
         self._row_bytes = 0 if index else values.type.byte_width
         self._offsets = None
         if index:
-            offsets = np.frombuffer(
-                index[0], np.int32 if pa.types.is_string(values.type) else np.int64, len(values) + 1
-            )
+            dtype = np.int32 if pa.types.is_string(values.type) else np.int64
+            offsets = np.frombuffer(index[0], dtype, len(values) + 1)
             self._offsets = offsets.astype(np.min_scalar_type(offsets[-1]))
 
     def locate(self, rows: Array) -> Array:

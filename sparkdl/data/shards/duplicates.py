@@ -83,9 +83,8 @@ class DuplicateRowTrainValidSplitter:
         earlier = self._seen.count_earlier_duplicates(h)
         stays = np.ones(len(h), bool)
         if splits_copies:
-            stays = (
-                validation_mask(h, spec.random_valid_fraction, earlier, moved=self._packing._corrections.moved) == valid
-            )
+            is_valid = validation_mask(h, spec.random_valid_fraction, earlier, moved=self._packing._corrections.moved)
+            stays = is_valid == valid
         if is_sampled:
             self._sample(rows, np.where(earlier, hash_copies(h, earlier), h), stays != valid)
         if stays.all():

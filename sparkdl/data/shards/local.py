@@ -105,19 +105,12 @@ def write_local_shards(
             batches, spec, placement, None if valid is None else False, preprocess, corrections=_corrections
         )
         if valid is not None:
-            blocks = chain(
-                blocks,
-                _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing, _corrections)[1],
-            )
+            _, more = _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing, _corrections)
+            blocks = chain(blocks, more)
         handles = _write_blocks(blocks, parts, directory, packing)
+        can_reread = _corrections is not None
         info = build_data_info(
-            handles,
-            packing,
-            labels,
-            preprocess,
-            placement,
-            value_counts=value_counts,
-            _can_reread=_corrections is not None,
+            handles, packing, labels, preprocess, placement, value_counts=value_counts, _can_reread=can_reread
         )
         return _create_shards(handles, info, directory)
 
@@ -178,6 +171,5 @@ def _convert_batches_to_shard_format(
     packing = match_training_types(resolve_column_storage(spec, first.schema), preprocess)
     packing = packing if training_packing is None else match_training_storage_types(packing, training_packing)
     packing = replace(packing, _corrections=corrections or Corrections())
-    return packing, encode_rows_and_group_by_shard(
-        chain([first], stream), packing, placement, int(bool(is_validation)), is_validation
-    )
+    rows = chain([first], stream)
+    return packing, encode_rows_and_group_by_shard(rows, packing, placement, int(bool(is_validation)), is_validation)

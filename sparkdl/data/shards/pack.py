@@ -335,9 +335,8 @@ class _ShardFormatConverter:
         decoder = self._describe_payloads()
         content = x
         if spec.ambiguous:
-            content = select_identifying_bytes(
-                self.features.table, x[:, 0].view(build_record_dtype(self.features.table))
-            )
+            records = x[:, 0].view(build_record_dtype(self.features.table))
+            content = select_identifying_bytes(self.features.table, records)
         x_hash = self._stored["x_hash"] if "x_hash" in self._stored else hash_rows(content.view(np.uint8))
         label = pa.array(self._stored["y_hash"]) if "y_hash" in self._stored else y
         h = _compute_row_hashes([keys[name] for name in spec.key], x_hash, None if is_label_unused else label, w)
@@ -359,10 +358,8 @@ class _ShardFormatConverter:
         x = self._stored.get("x", x)
         y = pa.array(self._stored["y"], pa.large_binary()) if "y" in self._stored else y
         features = DIGEST if decoder.image else self.features
-        columns = [
-            _attach_dtype_and_shape_metadata("x", to_fixed_binary(x), features, **decoder.to_metadata()),
-            _attach_dtype_and_shape_metadata("y", y, self.label),
-        ]
+        x_column = _attach_dtype_and_shape_metadata("x", to_fixed_binary(x), features, **decoder.to_metadata())
+        columns = [x_column, _attach_dtype_and_shape_metadata("y", y, self.label)]
         columns += [] if w is None else [(pa.field("w", pa.float64()), w)]
         payloads = self._stored.get("v")
         if payloads is not None and self.features.table:

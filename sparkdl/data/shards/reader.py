@@ -42,9 +42,8 @@ class ShardReader:
         self._is_out_of_fold = out_of_fold
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
         self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
-        self.shared_rows: pa.RecordBatch = (
-            None  # the current step's rows from all shards, if they are divided by tokens
-        )
+        # The current step's rows from all shards, if they are divided by tokens.
+        self.shared_rows: pa.RecordBatch = None
 
     @classmethod
     def from_batches(cls, info: DataInfo, train: Batch, valid: Batch) -> ShardReader:
@@ -149,10 +148,8 @@ class ShardReader:
             For each range, a slice of this shard's training rows and a slice of its validation rows. Slices may be
             empty.
         """
-        bounds = [
-            np.searchsorted(assign_shards(s.row_hashes, count), np.arange(count + 1))
-            for s in (self._train_shard, self._validation_shard)
-        ]
+        shards = self._train_shard, self._validation_shard
+        bounds = [np.searchsorted(assign_shards(s.row_hashes, count), np.arange(count + 1)) for s in shards]
         train, valid = ([slice(*pair) for pair in pairwise(each.tolist())] for each in bounds)
         return list(zip(train, valid, strict=True))
 

@@ -148,10 +148,8 @@ class TrainValidWriter(AbstractContextManager["TrainValidWriter"]):
         if block.note is not None:
             self._stats.merge(DatasetStats.from_json(block.note))
         if block.rows is not None:
-            divided = (
-                [(block.valid, block.rows)] if self._duplicates is None else self._duplicates(block.valid, block.rows)
-            )
-            for valid, rows in divided:
+            split = self._duplicates
+            for valid, rows in [(block.valid, block.rows)] if split is None else split(block.valid, block.rows):
                 self._files[valid].write(rows)
 
     def close(self) -> ShardHandle:

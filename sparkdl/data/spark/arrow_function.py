@@ -38,9 +38,8 @@ def _create_pandas_udf(function: BatchFunction, return_type: T.DataType) -> Any:
     import pandas as pd
 
     def predict(batches: Iterator[Any]) -> Iterator[Any]:
-        for result in function(
-            tuple(map(_convert_pandas_to_arrow, _wrap_single_argument_in_tuple(batch))) for batch in batches
-        ):
+        arguments = (tuple(map(_convert_pandas_to_arrow, _wrap_single_argument_in_tuple(batch))) for batch in batches)
+        for result in function(arguments):
             columns = pa.RecordBatch.from_struct_array(result) if pa.types.is_struct(result.type) else result
             yield columns.to_pandas(integer_object_nulls=True, maps_as_pydicts="strict")
 

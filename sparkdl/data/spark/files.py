@@ -135,19 +135,19 @@ def read_files(
     file_format, needs_driver = inspect_files(spark, paths, format, bool(listing))
     is_scored = spec is None and info is not None
     label = None if spec is None else spec.label_name
+    request: dict[str, Any] = {
+        "spec": spec,
+        "info": info,
+        "like": choices,
+        "columns": columns,
+        "expected_columns": expected_columns,
+        "text_columns": text_columns,
+        "_copies": _copies,
+        "_tags": _tags,
+        "_unused": _unused,
+    }
     if needs_driver:
-        files = open_file_dataset(
-            DataFiles(paths[0], format, options),
-            spec=spec,
-            info=info,
-            like=choices,
-            columns=columns,
-            expected_columns=expected_columns,
-            text_columns=text_columns,
-            _copies=_copies,
-            _tags=_tags,
-            _unused=_unused,
-        )
+        files = open_file_dataset(DataFiles(paths[0], format, options), **request)
         files.require_columns(columns or (), paths[0])
         rows = create_dataframe_on_driver(spark, files, name)
         return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
@@ -173,19 +173,7 @@ def read_files(
         ignored = check_file_options(spark, file_format, spark_options)
         options = {key: options[key] for key in options if key not in ignored}
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
-        reader = CsvJsonReader(
-            file_format,
-            content,
-            spec=spec,
-            info=info,
-            like=choices,
-            columns=columns,
-            expected_columns=expected_columns,
-            text_columns=text_columns,
-            _copies=_copies,
-            _tags=_tags,
-            _unused=_unused,
-        )
+        reader = CsvJsonReader(file_format, content, **request)
         if file_format not in TEXT_FORMATS:
             rows = _read_self_describing_format(spark, paths, reader, options, format)
             if file_format == "parquet":
@@ -294,9 +282,8 @@ def _read_self_describing_format(
         if not (pattern := _build_data_file_glob(_load_raw_lines(spark, paths, options).inputFiles(), options)):
             raise
     if pattern:
-        return _read_self_describing_format(
-            spark, paths, reader, {**options, "pathGlobFilter": pattern}, declared_format
-        )
+        filtered = {**options, "pathGlobFilter": pattern}
+        return _read_self_describing_format(spark, paths, reader, filtered, declared_format)
     _reject_tables_below(spark, paths, uris, declared_format)
     _reject_backup_files(_find_backup_files(uris, paths), f"{reader.format} reader")
     text_columns = reader._list_text_partitions(parse_partitions(unquote(uri).split("/")[:-1]) for uri in uris)
@@ -500,9 +487,8 @@ def _parse_file_splits(
 def _scan_result_to_json(result: SchemaScanResult) -> str:
     """Serialize a task's type-inference result as JSON, so that the driver does not have to unpickle task output."""
     profiles = {name: _profile_to_json(profile) for name, profile in result.profiles.items()}
-    return json.dumps(
-        [asdict(result.state), asdict(result.layout), profiles, result.error, result.rescan], default=list
-    )
+    fields = [asdict(result.state), asdict(result.layout), profiles, result.error, result.rescan]
+    return json.dumps(fields, default=list)
 
 
 def _scan_result_from_json(text: str) -> SchemaScanResult:
@@ -526,6 +512,5 @@ def _profile_from_json(data: dict[str, Any]) -> ColumnTypeCandidates:
         data["candidates"] = {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
     data["ambiguous"] = {(a, b): value for (a, b), value in data["ambiguous"]}
     data["_numbers"] = data["_numbers"] and _profile_from_json(data["_numbers"])
-    return ColumnTypeCandidates(
-        **data | {name: frozenset(data[name]) for name in ("_examples", "_signs", "_spellings")}
-    )
+    sets = {name: frozenset(data[name]) for name in ("_examples", "_signs", "_spellings")}
+    return ColumnTypeCandidates(**data | sets)

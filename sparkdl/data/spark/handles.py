@@ -26,7 +26,7 @@ from pyspark import Accumulator, AccumulatorParam, StorageLevel
 from pyspark.serializers import CPickleSerializer
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import LongType, StringType, StructField, StructType
+from pyspark.sql.types import LongType, StringType, StructType
 
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
 from sparkdl.data.spark.shuffle import pair_up, read_values
@@ -53,9 +53,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # Only the first row of a shard has its handle. `size` is the length of all its pieces of statistics.
-HANDLES = StructType(
-    [StructField("handle", StringType()), StructField("stats", StringType()), StructField("size", LongType())]
-)
+HANDLES = StructType().add("handle", StringType()).add("stats", StringType()).add("size", LongType())
 NOWHERE = ShardHandle(0, ShardFileInfo("", 0, 0, 0), ShardFileInfo("", 0, 0, 0), "")
 HANDLE_KEY = 1 << 32  # Py4J passes a smaller number as an Integer, which the JVM cannot compare with a Long
 SWEPT = 1 << 14  # more rows than any cluster has cores

@@ -239,9 +239,8 @@ def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
     """
     require_columns_exactly_once(spec.required_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
-    return resolve_column_storage(
-        spec, pa.schema([to_arrow_field(df.schema[name], zone) for name in spec.required_columns])
-    )
+    schema = pa.schema([to_arrow_field(df.schema[name], zone) for name in spec.required_columns])
+    return resolve_column_storage(spec, schema)
 
 
 def _regroup(
@@ -285,11 +284,8 @@ def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles
         finally:
             persisted_handles.unpersist()
     except Exception as e:
-        log.warning(
-            "could not delete the shard folders %s; they remain until their executors end: %s",
-            folder,
-            summarize_error(e),
-        )
+        reason = summarize_error(e)
+        log.warning("could not delete the shard folders %s; they remain until their executors end: %s", folder, reason)
 
 
 def _remove_local_shards(folder: str, handle: ShardHandle) -> None:

@@ -219,9 +219,8 @@ def _convert_nanoseconds(column: Column, stored: Any, final: T.DataType) -> Colu
         return F.transform(column, lambda value: _convert_nanoseconds(value, stored.elementType, final.elementType))
     if isinstance(final, T.MapType):
         column = F.transform_keys(column, lambda key, _: _convert_nanoseconds(key, stored.keyType, final.keyType))
-        return F.transform_values(
-            column, lambda _, value: _convert_nanoseconds(value, stored.valueType, final.valueType)
-        )
+        types = stored.valueType, final.valueType
+        return F.transform_values(column, lambda _, value: _convert_nanoseconds(value, *types))
     microseconds = F.call_function("div", column, F.lit(1000))
     if isinstance(final, T.TimestampType):
         return F.timestamp_micros(microseconds)

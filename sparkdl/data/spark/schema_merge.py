@@ -206,8 +206,7 @@ def _find_common_type(a: DataType, b: DataType) -> DataType | None:
 
 def _describe_type_conflict(name: str, groups: Sequence[SchemaGroup]) -> str:
     """Build the error message for a column with incompatible types, naming one file per type."""
-    examples = {
-        group.schema[name].dataType.simpleString(): group.files[0] for group in groups if name in group.schema.names
-    }
+    having = (group for group in groups if name in group.schema.names)
+    examples = {group.schema[name].dataType.simpleString(): group.files[0] for group in having}
     conflict = " and ".join(f"{data_type} in {file}" for data_type, file in examples.items())
     return f"column {name!r} is {conflict}. Rewrite the files so that their types are compatible."

@@ -87,9 +87,8 @@ def read_table(spark: SparkSession, source: table_scans.TableSource) -> DataFram
     """
     if source.path is not None and has_connector(spark, source.format):
         revision, options = table_options.split_revision(source.format, source.options)
-        unknown = table_options.find_unknown_options(
-            options, table_options.CONNECTOR_READ_OPTIONS.get(source.format, ".*")
-        )
+        known = table_options.CONNECTOR_READ_OPTIONS.get(source.format, ".*")
+        unknown = table_options.find_unknown_options(options, known)
         if unknown == table_options.find_unknown_options(unknown, table_options.LIBRARY_OPTIONS.get(source.format, "")):
             options = table_options.drop_unknown_table_options(options, unknown, f"The reader of {source}")
             return _read_with_connector(spark, source, revision, options)

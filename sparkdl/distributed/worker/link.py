@@ -45,9 +45,8 @@ class DriverConnection(AbstractContextManager["DriverConnection"]):
         self._deferred: list[Message] = []  # stop requests that arrived during a request
         self._closed = threading.Event()
         self.usage: Callable[[], Mapping[str, Any]] | None = None
-        self._heartbeat_thread = threading.Thread(
-            target=self._send_heartbeats, name=f"sparkdl-link-{rank}", daemon=True
-        )
+        name = f"sparkdl-link-{rank}"
+        self._heartbeat_thread = threading.Thread(target=self._send_heartbeats, name=name, daemon=True)
         self._heartbeat_thread.start()
 
     @classmethod

@@ -123,18 +123,11 @@ def run_rank(
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
             worker_job, handle = job.value, member.handle
             peers = tuple(range(member.size)) if worker_job.all_to_all else None
-            with member.connect(
-                group, network, link.allgather, GroupMembership(member.rank, member.size, peers)
-            ) as comm:
+            membership = GroupMembership(member.rank, member.size, peers)
+            with member.connect(group, network, link.allgather, membership) as comm:
                 new_group = create_group_factory(member, group, network, link.allgather)
-                _train(
-                    worker_job,
-                    states[worker_job.parts[member.rank] if worker_job.parts else 0],
-                    handle,
-                    comm,
-                    new_group,
-                    link,
-                )
+                arrays = states[worker_job.parts[member.rank] if worker_job.parts else 0]
+                _train(worker_job, arrays, handle, comm, new_group, link)
         except BaseException as error:
             _report_failure(link, member.size, error)
             raise
@@ -264,13 +257,11 @@ class _DriverProgressReporter(Callback):
         state = replace(run, params=params, opt_state=optimizer, strategy_state=mode, epoch_metrics=metrics).snapshot()
         if run.marks is not None:
             run.marks.clear()
-        partition = {
-            name: a for name, a in state.arrays.items() if self._partitioned and name.startswith(("params", "opt/"))
-        }
+        prefixes = ("params", "opt/") if self._partitioned else ()
+        partition = {name: a for name, a in state.arrays.items() if name.startswith(prefixes)}
         if self._partitioned:
-            own = {
-                f"strategy/{BY_RANK}{name}": a for name, a in self._steps.get_per_parameter_compressor_state().items()
-            }
+            residuals = self._steps.get_per_parameter_compressor_state()
+            own = {f"strategy/{BY_RANK}{name}": a for name, a in residuals.items()}
             self._link.send(MessageKind.PART, {}, own | (partition if self._reports_part else {}))
         if not self._is_root:
             return

@@ -158,10 +158,8 @@ def _match_partitions(rows: DataFrame) -> Column | None:
     if not fields:
         return F.lit(True)
     for field in fields:
-        if field.dataType.typeName() in ("binary", "array", "map", "struct"):
-            raise ConfigError(
-                f"A partition column must have a scalar type; {field.name!r} is {field.dataType.typeName()}."
-            )
+        if (kind := field.dataType.typeName()) in ("binary", "array", "map", "struct"):
+            raise ConfigError(f"A partition column must have a scalar type; {field.name!r} is {kind}.")
     partitions = rows.select(*map(_encode_value, fields)).distinct().collect()
     matches = [_combine(and_, list(map(_match_value, fields, values))) for values in partitions]
     return _combine(or_, matches) if matches else None

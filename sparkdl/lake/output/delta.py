@@ -119,9 +119,8 @@ class DeltaWriter:
         may_be_committed = False
         try:
             properties = {} if table is None else table.metadata().configuration
-            files = self._write_files(
-                add_constraint_violation_column(rows, existing, properties), columns, partition, folder
-            )
+            checked = add_constraint_violation_column(rows, existing, properties)
+            files = self._write_files(checked, columns, partition, folder)
             pins.verify_input()
             written = [json.loads(text) for text in sorted({file.partition for file in files})]
             for attempt in range(COMMIT_ATTEMPTS if files or not partition_by else 0):
@@ -155,9 +154,8 @@ class DeltaWriter:
 
     def _check_table(self, table: Any, rows: DataFrame, partition_by: Sequence[str], columns: Sequence[str]) -> None:
         if unsupported := find_unwritable_features(table, rows):
-            raise ConfigError(
-                f"{self.uri} needs unsupported Delta features: {', '.join(sorted(unsupported))}. {USE_CONNECTOR}"
-            )
+            features = ", ".join(sorted(unsupported))
+            raise ConfigError(f"{self.uri} needs unsupported Delta features: {features}. {USE_CONNECTOR}")
         if partition_by and {*partition_by} != {*columns}:
             raise ConfigError(
                 f"{self.uri} must be partitioned by {', '.join(partition_by)}; got {list(columns)}. Name the table's "
@@ -166,10 +164,9 @@ class DeltaWriter:
         for name in columns:
             if name not in rows.columns:
                 raise ConfigError(f"{self.uri} is partitioned by {name!r}, which the output lacks. Keep that column.")
-            if not isinstance(rows.schema[name].dataType, PARTITION_TYPES):
+            if not isinstance(kind := rows.schema[name].dataType, PARTITION_TYPES):
                 raise ConfigError(
-                    f"deltalake cannot partition by {name!r}, which has the type "
-                    f"{rows.schema[name].dataType.simpleString()}. {USE_CONNECTOR}"
+                    f"deltalake cannot partition by {name!r}, which has the type {kind.simpleString()}. {USE_CONNECTOR}"
                 )
 
     def _open_filesystem(self) -> fs.FileSystem:
@@ -214,9 +211,8 @@ class DeltaWriter:
                         writer.write_batch(data)
                         count += data.num_rows
                 size = filesystem.get_file_info(name).size
-            yield pa.record_batch(
-                {"name": [name], "size": [size], "rows": [count], "partition": [json.dumps(partition)]}
-            )
+            description = {"name": [name], "size": [size], "rows": [count], "partition": [json.dumps(partition)]}
+            yield pa.record_batch(description)
 
     def _remove_violation_column(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         last = batch.num_columns - 1
@@ -281,12 +277,10 @@ class DeltaWriter:
         from deltalake.transaction import AddAction, RemoveAction, create_table_with_add_actions
 
         now = int(time.time() * 1000)
-        actions: list[Any] = [
-            AddAction(
-                file.name, file.size, json.loads(file.partition), now, True, json.dumps({"numRecords": file.rows})
-            )
-            for file in files
-        ]
+        actions: list[Any] = []
+        for added in files:
+            stats = json.dumps({"numRecords": added.rows})
+            actions.append(AddAction(added.name, added.size, json.loads(added.partition), now, True, stats))
         names = dict.fromkeys((file.name for file in files), "")
         signed = transaction and [Transaction(transaction[0], sign_files(transaction[1], names))]
         properties = CommitProperties(app_transactions=signed, max_commit_retries=0)
@@ -360,13 +354,8 @@ def _describe_table(table: Any) -> object:
     if table is None:
         return None
     metadata = table.metadata()
-    return (
-        metadata.id,
-        metadata.partition_columns,
-        metadata.configuration,
-        table.schema().to_json(),
-        str(table.protocol()),
-    )
+    schema = table.schema().to_json()
+    return metadata.id, metadata.partition_columns, metadata.configuration, schema, str(table.protocol())
 
 
 def is_removable(path: str) -> bool:

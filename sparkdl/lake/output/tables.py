@@ -65,7 +65,7 @@ class TableOutput:
         if unknown != table_options.find_unknown_options(unknown, table_options.CONNECTOR_WRITE_OPTIONS["delta"]):
             return False
         try:
-            table = create_delta_writer(self.target, self.options).open_table()
+            table = self._create_delta_writer().open_table()
         except DataError:  # for example, a feature or a file system that only the connector supports
             return False
         if find_unwritable_features(table, rows):
@@ -94,14 +94,16 @@ class TableOutput:
     def _has_rows(self) -> bool:
         if self.can_use_connector():
             return not self.spark.table(self._get_name()).isEmpty()
+        return bool(self._create_delta_writer().open_table().file_uris())
+
+    def _create_delta_writer(self) -> DeltaWriter:
         assert isinstance(self.target, Location)
-        return bool(create_delta_writer(self.target, self.options).open_table().file_uris())
+        return create_delta_writer(self.target, self.options)
 
     def pin(self, *, in_place: bool = False, prefer_deltalake: bool = False) -> Pins:
         """Pin the table's current version. `in_place` says that the rows to write are read from this table."""
         if prefer_deltalake or not self.can_use_connector():
-            assert isinstance(self.target, Location)
-            table = create_delta_writer(self.target, self.options).open_table()
+            table = self._create_delta_writer().open_table()
             return Pins() if table is None else Pins(version=str(table.version()), delta=table)
         if not self.schema.names:
             may_exist = self.exists() or any(re.match(r"d?fs\.", name) for name in self.options)
@@ -112,8 +114,7 @@ class TableOutput:
     def check(self, rows: DataFrame, partition_by: Sequence[str]) -> None:
         """Raise the errors of `write` that the options and the columns of `rows` reveal, without running a job."""
         if not self.can_use_connector():
-            assert isinstance(self.target, Location)
-            writer = create_delta_writer(self.target, self.options)
+            writer = self._create_delta_writer()
             writer.fit_rows(writer.open_table(), vectors_to_arrays(rows), partition_by)
             return
         options = self._translate_connector_options(bool(partition_by))
@@ -131,8 +132,7 @@ class TableOutput:
         """
         rows = vectors_to_arrays(rows)
         if not self.can_use_connector():
-            assert isinstance(self.target, Location)
-            create_delta_writer(self.target, self.options).write(rows, partition_by, pins=pins)
+            self._create_delta_writer().write(rows, partition_by, pins=pins)
             return
         self.check(rows, partition_by)
         options = self._translate_connector_options(bool(partition_by))
@@ -185,11 +185,9 @@ class TableOutput:
         if isinstance(self.target, str):
             return self.target
         url = to_url(self.spark, self.target.path)
-        return (
-            spark_tables.name_hadoop_table(self.spark, url)
-            if self.format == "iceberg"
-            else f"delta.`{url.replace('`', '``')}`"
-        )
+        if self.format == "iceberg":
+            return spark_tables.name_hadoop_table(self.spark, url)
+        return f"delta.`{url.replace('`', '``')}`"
 
     @cached_property
     def schema(self) -> StructType:
@@ -197,8 +195,7 @@ class TableOutput:
         if not self.exists():
             return StructType()
         if not self.can_use_connector():
-            assert isinstance(self.target, Location)
-            table = create_delta_writer(self.target, self.options).open_table()
+            table = self._create_delta_writer().open_table()
             return StructType() if table is None else StructType.fromJson(json.loads(table.schema().to_json()))
         try:
             return spark_tables.read_catalog_table(self.spark, self._get_name(), {}).schema
@@ -206,19 +203,16 @@ class TableOutput:
             return StructType()
 
     def _translate_connector_options(self, is_partitioned: bool) -> dict[str, str]:
-        options = {
-            name if "." in name else name.lower(): value
-            for name, value in table_options.to_text_options(self.options).items()
-        }
+        given = table_options.to_text_options(self.options).items()
+        options = {name if "." in name else name.lower(): value for name, value in given}
         for name in ("partitionoverwritemode", "overwrite-mode"):
             if is_partitioned and options.pop(name, "dynamic").lower() != "dynamic":
                 raise ConfigError(f"With partition columns, the option {name} must be dynamic. Remove the option.")
         unknown = table_options.find_unknown_options(options, table_options.CONNECTOR_WRITE_OPTIONS[self.format])
         subject = f"The writer of {self.target}"
         if isinstance(self.target, str):
-            table_options.reject_options(
-                options.keys() & {"replacewhere", "partitionoverwritemode", "overwriteschema"}, subject
-            )
+            refused = options.keys() & {"replacewhere", "partitionoverwritemode", "overwriteschema"}
+            table_options.reject_options(refused, subject)
         options = table_options.drop_unknown_table_options(options, unknown, subject, writing=True)
         if self.format == "iceberg" and "compression" in options:
             options["compression-codec"] = options.pop("compression")

@@ -75,6 +75,5 @@ class Teacher:
         teacher_probs = teacher_probs[:, None].astype(z.dtype)
         tiny = np.finfo(z.dtype).tiny
         terms = teacher_probs * (np.log(np.maximum(teacher_probs, tiny)) - np.log(np.maximum(p, tiny)))
-        return self.temperature**2 * float((member_weights * terms).sum()), (
-            self.temperature * member_weights * (p - teacher_probs)
-        ).reshape(z.shape)
+        dz = (self.temperature * member_weights * (p - teacher_probs)).reshape(z.shape)
+        return self.temperature**2 * float((member_weights * terms).sum()), dz

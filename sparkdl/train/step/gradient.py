@@ -168,9 +168,8 @@ class ShardWorker:
             return None
         started = time.perf_counter()
         self._prefetched = list(self._load_passes(self.rows.get_minibatch_indices(epoch, step), epoch))
-        working = EmbeddingWorkingSet.from_samples(
-            self.task.model, self.task.sparse_embeddings, [x for x, *_ in self._prefetched]
-        )
+        samples = [x for x, *_ in self._prefetched]
+        working = EmbeddingWorkingSet.from_samples(self.task.model, self.task.sparse_embeddings, samples)
         for hook in self._hooks:
             working = hook.extend_working_set(working, epoch, step)
         self._prefetch_s = time.perf_counter() - started
@@ -218,9 +217,8 @@ class ShardWorker:
             with np.errstate(all="ignore"), ctx.profile_span("compute"):
                 acc = self.negatives.accumulate_gradients(model, params, grad, passes, ctx, task.metrics)
             vec.set_totals(*acc[:3])
-            return PartialResult(
-                vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows
-            )
+            work_s = time.perf_counter() - step_started
+            return PartialResult(vec.values, acc, data_s, profile, work_s, rows=embedding_rows)
         if not minibatches:
             grad[:] = 0
         with np.errstate(all="ignore"):  # non-finite values are detected after the reduction

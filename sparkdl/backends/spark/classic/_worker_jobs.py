@@ -80,9 +80,8 @@ class _SingleWorkerJob:
                         context.removeJobTag(tag)
                 context.setJobDescription(f"sparkdl: worker {start.rank}")
                 context.setInterruptOnCancel(True)
-                errors = context.runJob(
-                    self._select_input(start), partial(_run_task, fn, start.rank), [start.shard or 0]
-                )
+                task = partial(_run_task, fn, start.rank)
+                errors = context.runJob(self._select_input(start), task, [start.shard or 0])
             self._error = next(iter(errors), None)
         except Exception as error:
             self._error = record_worker_job_error(error, self._is_dismissed)

@@ -145,11 +145,8 @@ class ConnectBackend(BaseSparkBackend):
         jobs = self.create_job_tracker()
         with listen(TransportOptions(route_to=host)) as listener, jobs, WaitMonitor(jobs, "count the task slots"):
             address = host, int(listener.getsockname()[1])
-            probes = (
-                self._spark.range(PROBE_ROWS)
-                .mapInArrow(partial(_probe_driver_reachability, address), REACHED)
-                .toArrow()
-            )
+            probe = partial(_probe_driver_reachability, address)
+            probes = self._spark.range(PROBE_ROWS).mapInArrow(probe, REACHED).toArrow()
         unreached = "" if all(probes["reached"].to_pylist()) else host
         tasks = self._derive_slots(probes.num_rows)
         if tasks is None:
@@ -289,6 +286,5 @@ def _sum_tree_node(
     items = list(unpickle_from_arrow_batches(batches))
     if items:
         node = items[0][0] // fan_in
-        yield from pickle_to_arrow_batches(
-            node // fan_in, node, functools.reduce(combine, (value for _, value in items))
-        )
+        total = functools.reduce(combine, (value for _, value in items))
+        yield from pickle_to_arrow_batches(node // fan_in, node, total)

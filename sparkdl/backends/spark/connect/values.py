@@ -25,14 +25,8 @@ T = TypeVar("T")
 SMALL = 256 << 10  # limit for embedded values, which are resent with every request about a DataFrame
 ROW_BYTES = 4 << 20  # Connect limits messages, and its server needs several times the memory of a row
 # node: receiving tree node. source: sender. place: index of this chunk within the value.
-VALUES = StructType(
-    [
-        StructField("node", IntegerType()),
-        StructField("source", IntegerType()),
-        StructField("place", IntegerType()),
-        StructField("bytes", BinaryType()),
-    ]
-)
+NUMBER_FIELDS = [StructField(name, IntegerType()) for name in ("node", "source", "place")]
+VALUES = StructType([*NUMBER_FIELDS, StructField("bytes", BinaryType())])
 
 
 class ConnectBroadcastValue(Generic[T]):
