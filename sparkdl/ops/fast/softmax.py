@@ -9,7 +9,6 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
-from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -32,7 +31,7 @@ def softmax(z: Array) -> Any:
     if z.dtype != np.float32 or not z.size:
         return NotImplemented
     y = np.array(z, order="C")
-    _apply_softmax_in_place(_flatten_leading_axes(y), ONE, np.empty(y.shape[-1] + BYTES, y.dtype))
+    _apply_softmax_in_place(_flatten_leading_axes(y), ONE)
     return y
 
 
@@ -91,7 +90,7 @@ def softmax_in_place(S: Array, scale: float) -> Any:
     """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""
     if S.dtype != np.float32 or not S.size or not S.flags.c_contiguous:
         return NotImplemented
-    _apply_softmax_in_place(_flatten_leading_axes(S), np.float32(scale), np.empty(S.shape[-1] + BYTES, S.dtype))
+    _apply_softmax_in_place(_flatten_leading_axes(S), np.float32(scale))
     return None
 
 
@@ -108,22 +107,19 @@ def _flatten_leading_axes(a: Array) -> Array:
 
 
 @float32_kernel
-def _apply_softmax_in_place(scores: Real2, scale: Real, scratch: Real1) -> None:
+def _apply_softmax_in_place(scores: Real2, scale: Real) -> None:
     rows, width = scores.shape
-    numerators = get_pointer(scratch)
     for r in range(rows):
-        row = get_pointer(scores) + r * width
-        top = _find_row_max(row, width)
-        shift = fill_vector(row, top if top > -np.inf else ZERO)  # a fully masked row has maximum -inf
-        totals = fill_vector(row, 0)
-        for k in range(0, width, count_lanes(row)):
-            exponents = (load_vector(row + k, width - k) - shift) * fill_vector(row, scale)
-            store_vector(numerators + k, _exp_of_vector(exponents))
-            totals += load_vector(numerators + k, width - k)
-        total = sum_of_elements(totals)
-        factor = fill_vector(row, ONE / total if total != ZERO else ONE)
-        for k in range(0, width, count_lanes(row)):
-            store_vector(row + k, load_vector(numerators + k) * factor, width - k)
+        row, total = scores[r], ZERO
+        top = _find_row_max(get_pointer(row), width)
+        shift = top if top > -np.inf else ZERO  # a fully masked row has maximum -inf
+        for k in range(width):
+            row[k] = exp((row[k] - shift) * scale)
+        for k in range(width):
+            total += row[k]
+        factor = ONE / total if total != ZERO else ONE
+        for k in range(width):
+            row[k] *= factor
 
 
 @float32_kernel
