@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
-from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT, spell_hints
+from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
 from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
@@ -22,25 +22,19 @@ ARGUMENT_HINTS = {
     **{f.name: f"checkpoints=sparkdl.CheckpointPlan({f.name}=...)" for f in fields(CheckpointPlan)},
     **{f.name: f"training=sparkdl.Training({f.name}=...)" for f in fields(Training)},
     **{name: f'net={{"name": "mlp", "{name}": ...}}' for name in ("hidden", "dropout")},
-    **dict.fromkeys(("x", "y"), 'fit((x, y)) for arrays, or fit(df, label="column") for a table'),
-    **dict.fromkeys(("verbose", "quiet"), "callbacks=[sparkdl.Progress(quiet=True)] to hide the progress"),
-    **dict.fromkeys(
-        ("early_stopping", "early_stopping_rounds", "patience"), "callbacks=[sparkdl.EarlyStopping(patience=...)]"
-    ),
-    **dict.fromkeys(("time_budget_s", "time_limit"), "callbacks=[sparkdl.train.TimeBudget(seconds)]"),
+    "x y": 'fit((x, y)) for arrays, or fit(df, label="column") for a table',
+    "verbose quiet": "callbacks=[sparkdl.Progress(quiet=True)] to hide the progress",
+    "early_stopping early_stopping_rounds patience": "callbacks=[sparkdl.EarlyStopping(patience=...)]",
+    "time_budget_s time_limit": "callbacks=[sparkdl.train.TimeBudget(seconds)]",
     **PRETRAINED_KEYWORDS,
     **{name: f'net={{"name": NAME, "{name}": ...}}' for name in inspect.signature(describe_pretrained).parameters},
-    **spell_hints(
-        {
-            "peft_config lora_config lora_alpha": 'net={"name": NAME, "lora_rank": ...}',
-            "max_seq_length": 'net={"name": NAME, "max_length": ...}',
-            "args": "epochs=..., batch_size=..., lr=... and training={...}",
-            "warmup_steps warmup_ratio lr_scheduler_type": 'schedule={"name": ...}',
-            "output_dir": "model.save(path) after the fit, or checkpoints=path",
-            "compute_metrics": 'metrics=["f1", ...]',
-            "tokenizer processing_class data_collator num_labels": f"{WITHOUT} the fit derives that itself",
-        }
-    ),
+    "peft_config lora_config lora_alpha": 'net={"name": NAME, "lora_rank": ...}',
+    "max_seq_length": 'net={"name": NAME, "max_length": ...}',
+    "args": "epochs=..., batch_size=..., lr=... and training={...}",
+    "warmup_steps warmup_ratio lr_scheduler_type": 'schedule={"name": ...}',
+    "output_dir": "model.save(path) after the fit, or checkpoints=path",
+    "compute_metrics": 'metrics=["f1", ...]',
+    "tokenizer processing_class data_collator num_labels": f"{WITHOUT} the fit derives that itself",
     "pretrained": PRETRAINED_HINT,
     "target": "label=...",
     "text": 'features=... for the column of texts, or spec={"text": ...} for columns of a file that must stay strings',
