@@ -73,10 +73,8 @@ def check_memory(needed: int, purpose: str, remedy: str) -> None:
     values, and `remedy` ends the message.
     """
     if needed >= MIN_CHECKED_BYTES and needed > (free := measure_free_memory()):
-        raise ConfigError(
-            f"{purpose} needs at least {format_bytes(needed)} of memory, but {format_bytes(free)} is available. "
-            f"{remedy}"
-        )
+        problem = f"{purpose} needs at least {format_bytes(needed)} of memory, but {format_bytes(free)} is available."
+        raise ConfigError(f"{problem} {remedy}")
 
 
 def measure_free_memory() -> int:

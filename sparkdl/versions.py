@@ -62,8 +62,7 @@ def check_supported_versions() -> None:
     if spark is not None and not SPARK <= spark < FIRST_UNSUPPORTED_SPARK:
         raise MissingDependencyError(
             f"sparkdl requires PySpark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}, "
-            f"but {interpreter} has "
-            f"PySpark {_format_version(spark)}. Install a supported version."
+            f"but {interpreter} has PySpark {_format_version(spark)}. Install a supported version."
         )
 
 

@@ -234,9 +234,8 @@ class TrainedModel:
             DataError: If the input is invalid.
         """
         explainer = Explainer.create(self._scorer, baseline, target, permutations)
-        result = self._scorer.apply_to_preprocessed_rows(
-            partial(explainer.explain, self._scorer), convert_prediction_input(x, self.data)
-        )
+        rows = convert_prediction_input(x, self.data)
+        result = self._scorer.apply_to_preprocessed_rows(partial(explainer.explain, self._scorer), rows)
         return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
     def __repr__(self) -> str:

@@ -191,9 +191,8 @@ def _create_dataframe_writer(
     defaults = {"csv": STANDARD_CSV | FULL_TIMES, "json": FULL_TIMES}.get(output.format, {})
     options = {key.lower(): value for key, value in merge_options(defaults, output.options).items()}
     escape = is_csv and str(options.pop("escapeformulas", True)).lower() != "false"
-    rows = scored.select(
-        *(_convert_column_for_output(scored.schema[n], is_csv, escape and n not in output.partition_by) for n in names)
-    )
+    escaped = {name for name in names if escape and name not in output.partition_by}
+    rows = scored.select(*(_convert_column_for_output(scored.schema[name], is_csv, name in escaped) for name in names))
     if output.single_file:  # a shuffle, because coalescing would leave all scoring to the writing task
         numbered = rows.select("*", F.monotonically_increasing_id().alias(POSITION))
         rows = numbered.repartition(1).sortWithinPartitions(POSITION).drop(POSITION)

@@ -269,10 +269,8 @@ def _build_class_registry(
                 return cls
         argument = "losses" if built_in is LOSSES or built_in is _LOSS_PARTS else "layers"
         if not module and not legacy:
-            raise ConfigError(
-                f"{location.key}: unknown kind {stored_name!r}. "
-                f"{format_suggestion(stored_name, sorted(classes), noun='kinds')}"
-            )
+            suggestion = format_suggestion(stored_name, sorted(classes), noun="kinds")
+            raise ConfigError(f"{location.key}: unknown kind {stored_name!r}. {suggestion}")
         candidates = [cls for cls in _list_candidate_classes(module, qualname) if _is_loadable_class(cls, base)]
         if not module and len(modules := {cls.__module__ for cls in candidates}) > 1:
             raise ConfigError(

@@ -56,11 +56,8 @@ def get_import_record(net: object) -> ImportRecord | None:
 def use_imported_values(net: Layer, specs: dict[str, ParamSpec]) -> dict[str, ParamSpec]:
     """Replace the initializers in `specs` by the network's imported values, where the shapes agree."""
     values = getattr(net, "_initial_values", {})
-    return specs | {
-        name: specs[name]._replace(init=partial(_return_value, value))
-        for name, value in values.items()
-        if name in specs and value.shape == tuple(specs[name].shape)
-    }
+    fitting = [name for name, value in values.items() if name in specs and value.shape == tuple(specs[name].shape)]
+    return specs | {name: specs[name]._replace(init=partial(_return_value, values[name])) for name in fitting}
 
 
 def _return_value(value: Array, rng: np.random.Generator, shape: Shape) -> Array:

@@ -13,6 +13,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_not_negative
 from sparkdl.nn.layer import Initializer
 
 CHUNK_SIZE = 1 << 22  # values drawn at once
@@ -172,8 +173,7 @@ class RandomNormal:
     std: float = 0.05
 
     def __post_init__(self) -> None:
-        if not 0 <= self.std < math.inf:
-            raise InvalidValueError(f"RandomNormal(std={self.std}): std must be finite and at least 0.")
+        check_not_negative("RandomNormal", "std", self.std)
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return self.rows(rng, 0, shape)

@@ -438,11 +438,8 @@ def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...
     """
     lacking = [f"{name} = ..." for name in constants if not hasattr(cls, name)]
     if abstract := getattr(cls, "__abstractmethods__", ()):
-        lacking += [
-            f"def {name}({', '.join(inspect.signature(getattr(base, name)).parameters)})"
-            for name in vars(base)
-            if name in abstract
-        ]
+        methods = {name: inspect.signature(getattr(base, name)) for name in vars(base) if name in abstract}
+        lacking += [f"def {name}({', '.join(signature.parameters)})" for name, signature in methods.items()]
     if lacking:
         raise InvalidTypeError(
             f"{cls.__name__} lacks {', '.join(lacking)}. See help(sparkdl.nn.{base.__name__}) for the interface."

@@ -121,10 +121,9 @@ class Layout:
         Returns:
             A new `Layout` with the parameters' positions in the flat vector recomputed.
         """
-        specs = {
-            name: spec._replace(shape=(rows[name], *spec.shape[1:])) if name in rows else spec
-            for name, spec in self._specs.items()
-        }
+        specs = dict(self._specs)
+        for name in specs.keys() & rows.keys():
+            specs[name] = specs[name]._replace(shape=(rows[name], *specs[name].shape[1:]))
         return Layout(specs, self.constants)
 
     @property

@@ -52,9 +52,8 @@ def require_memory(
     sizes = _find_sizes_that_fit(model, lambda smaller: sum(estimate(smaller).values()), available // HEADROOM)
     changes = [_describe_change(model, columns or {}, old, new) for old, new in sizes.items()]
     remedy = f"It fits if you lower {', and '.join(changes)}." if changes else "Use a smaller model."
-    raise ConfigError(
-        f"{problem} Its largest parameter is {largest.name}, of shape {largest.shape}. {remedy} {advice}".rstrip()
-    )
+    problem += f" Its largest parameter is {largest.name}, of shape {largest.shape}."
+    raise ConfigError(f"{problem} {remedy} {advice}".rstrip())
 
 
 def count_largest_activation(layer: Layer, in_shape: Shape) -> int:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from pyspark import TaskContext
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
@@ -35,6 +36,13 @@ def get_default_parallelism(spark: SparkSession) -> int:
 def get_startup_conf(context: SparkContext) -> SparkConf:
     """Return the application's settings for reading. `SparkContext.getConf` would copy each through the JVM gateway."""
     return context._conf
+
+
+def get_partition_index() -> int:
+    """Return the partition of the Spark task that runs in this process."""
+    context = TaskContext.get()
+    assert context is not None
+    return context.partitionId()
 
 
 @contextmanager

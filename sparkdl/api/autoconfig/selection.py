@@ -92,10 +92,9 @@ class Selection(NamedTuple):
 
     def keep_to_version(self, spec: DataSpec) -> Selection:
         """Return a copy that infers as `spec.defaults_version` prescribes."""
-        return self._replace(
-            reads_contents=self.reads_contents and may_read_contents(spec),
-            trusts_guesses=self.trusts_guesses or may_trust_guesses(spec),
-        )
+        reads_contents = self.reads_contents and may_read_contents(spec)
+        trusts_guesses = self.trusts_guesses or may_trust_guesses(spec)
+        return self._replace(reads_contents=reads_contents, trusts_guesses=trusts_guesses)
 
     @property
     def label_kind(self) -> LabelKind | None:

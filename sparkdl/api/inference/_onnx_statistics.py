@@ -60,10 +60,8 @@ def emit_target_statistics(writer: GraphWriter, encoder: TableEncoder) -> None:
         embedded = np.where(indices < features[name].input_spec.size, indices, UNSEEN)
         tables = {"keys": np.concatenate([[MISSING, UNSEEN], FIRST + positions]), "indices": embedded}
         x = writer.parts[name]
-        key, writer.parts[name] = (
-            writer.add_node("Gather", [writer.add_weight(f"{name}/{kind}", table), x.name], x.shape)
-            for kind, table in tables.items()
-        )
+        weights = (writer.add_weight(f"{name}/{kind}", table) for kind, table in tables.items())
+        key, writer.parts[name] = (writer.add_node("Gather", [weight, x.name], x.shape) for weight in weights)
         keys.append(key)
     times = {name: writer.add_input(TIME_INPUT.format(name), (1,), INT64) for name in encoder.statistics.time_columns}
     keys += [_emit_time_key(writer, key, times[key.column]) for key in encoder.statistics.times]

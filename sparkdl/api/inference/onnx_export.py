@@ -127,10 +127,8 @@ def _emit_preprocess(
     """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
     dtype = "float64" if "float64" in dtypes.values() else "float32"
     column_shape = shape if len(dtypes) == 1 else (1,)
-    columns = [
-        _emit_cast(writer, writer.add_input(name, column_shape, ELEMENT_TYPES[input_dtype]), input_dtype, dtype)
-        for name, input_dtype in dtypes.items()
-    ]
+    inputs = ((writer.add_input(name, column_shape, ELEMENT_TYPES[own]), own) for name, own in dtypes.items())
+    columns = [_emit_cast(writer, column, own, dtype) for column, own in inputs]
     x = columns[0] if len(columns) == 1 else writer.reshape(writer.concatenate(columns), shape)
     steps = [("Mul", "scale", np.array(preprocess.scale))] if preprocess.scale != 1 else []
     if preprocess.mean is not None and preprocess.std is not None:

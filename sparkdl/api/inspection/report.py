@@ -107,7 +107,5 @@ def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, An
     except (ConfigError, ValueError) as e:
         log.info("skipping feature importance: %s", e)
         return None
-    return {
-        "metric": importance.metric,
-        "columns": [(name, round(mean, 6)) for name, mean, _ in importance.list_feature_importances()[:30]],
-    }
+    largest = importance.list_feature_importances()[:30]
+    return {"metric": importance.metric, "columns": [(name, round(mean, 6)) for name, mean, _ in largest]}

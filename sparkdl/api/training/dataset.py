@@ -107,9 +107,8 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             epochs = _find_known_epochs(request, prepared)
             hyperparameters = _flatten_request(request, prepared)
             given = _describe_given(request)
-            start = find_starting_point(
-                request.checkpoints, request.weights, hyperparameters, epochs, backend, given=given
-            )
+            weights = request.weights
+            start = find_starting_point(request.checkpoints, weights, hyperparameters, epochs, backend, given=given)
             versioned = apply_version(prepared, request, start)
             decisions = explain_preparation(request, prepared, start)
             inference = choose_inference(request)

@@ -21,7 +21,7 @@ from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, awaits_refit
 from sparkdl.api.training.growth import FitGrowth
-from sparkdl.api.training.memory import check_training_memory, has_headroom_for_workers, is_model_divided
+from sparkdl.api.training.memory import check_training_memory, is_model_divided, measure_demands
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.precision import (
     LONG_FIT_S,
@@ -177,9 +177,8 @@ def _reduce_workers_for_memory(plan: FitPlan, dataset: Dataset) -> FitPlan | Non
         return None
     _, small_batch = fit_spec.update_settings
     workers = dataset.cluster.round_count(max(small_batch, plan.workers // 2))
-    if workers >= plan.workers or has_headroom_for_workers(
-        fit_spec, plan.strategy, dataset.shards, dataset.backend, freeze=plan.freeze, callbacks=plan.callbacks
-    ):
+    demands = measure_demands(fit_spec, plan.strategy, dataset.shards, dataset.backend, plan.freeze, plan.callbacks)
+    if workers >= plan.workers or all(demand.has_headroom(microbatch_size=1) for demand in demands):
         return None
     log.warning(
         "the hosts have too little memory for %d workers, so the fit takes %d. Give the executors more memory",

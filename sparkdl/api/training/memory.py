@@ -108,7 +108,7 @@ def is_model_divided(task: FitSpec, strategy: Strategy) -> bool:
     return shards_tables or get_traits(strategy).state == "partitioned"
 
 
-class _Demand(NamedTuple):
+class Demand(NamedTuple):
     """The free bytes of a memory pool, and the processes or threads of a fit that use the pool."""
 
     footprint: _Footprint
@@ -149,7 +149,7 @@ def check_training_memory(
     Raises:
         ConfigError: If the memory does not suffice. The message names the sizes to lower.
     """
-    demands = list(_measure_demands(task, strategy, shards, backend, freeze, callbacks))
+    demands = list(measure_demands(task, strategy, shards, backend, freeze, callbacks))
     rows = task.training.microbatch_size
     while task.update_settings and rows and rows > 1 and not all(demand.has_headroom(rows) for demand in demands):
         rows //= 2
@@ -174,28 +174,14 @@ def check_training_memory(
     return rows
 
 
-def has_headroom_for_workers(
-    task: FitSpec,
-    strategy: Strategy,
-    shards: Shards,
-    backend: Backend,
-    *,
-    freeze: Sequence[str] = (),
-    callbacks: Sequence[Callback] = (),
-) -> bool:
-    """Return whether the hosts have ample memory for one worker per shard, with microbatches of one row."""
-    demands = _measure_demands(task, strategy, shards, backend, freeze, callbacks)
-    return all(demand.has_headroom(1) for demand in demands)
-
-
-def _measure_demands(
+def measure_demands(
     task: FitSpec,
     strategy: Strategy,
     shards: Shards,
     backend: Backend,
     freeze: Sequence[str],
     callbacks: Sequence[Callback],
-) -> Iterator[_Demand]:
+) -> Iterator[Demand]:
     """Measure the free memory of each host or container. A fit below `MIN_CHECKED_BYTES` yields nothing."""
     frozen = frozenset(find_frozen_parameters(task, freeze))
     keeps_best = any(isinstance(c, BestModel) or getattr(c, "restore_best", False) for c in callbacks)
@@ -214,7 +200,7 @@ def _measure_demands(
         # Shards outnumber the slots with tree aggregation, and a process runs one task at a time.
         limit = int(not driver) if pool.pid and not threads else slots.tasks or footprint.workers
         workers = counts[pool] if threads and get_traits(strategy).state != "driver" else min(counts[pool], limit)
-        yield _Demand(footprint, pool.host, free, driver, workers, threads)
+        yield Demand(footprint, pool.host, free, driver, workers, threads)
 
 
 def _measure_memory(_: ShardHandle | None = None) -> list[tuple[_MemoryPool, int]]:

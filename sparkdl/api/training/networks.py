@@ -60,9 +60,8 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
         reason = str(e)
         if isinstance(e, OutputShapeError) and getattr(net, "is_imported", False):  # no layer can be appended to it
             reason = f"{e.problem} Make it return the shape (N, {e.units})."
-        raise ConfigError(
-            f"The model does not fit the data, whose samples have shape {info.shape}: {reason}{labels}"
-        ) from e
+        problem = f"The model does not fit the data, whose samples have shape {info.shape}"
+        raise ConfigError(f"{problem}: {reason}{labels}") from e
 
 
 def _drop_imported_activation(net: Any) -> Any:

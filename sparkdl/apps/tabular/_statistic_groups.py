@@ -133,11 +133,8 @@ class _Probes:
             count = partial(_sum_probed_cells, shared, groups)
             sums = self.backend.tree_aggregate(self.shards, count, _add_each, choose_tree_depth(self.shards))
         found = {group: self._look_up(group, each) for group, each in zip(groups, sums, strict=True)}
-        return {
-            group: self.scale * convert_to_inputs(own, self.prior)
-            for group, own in found.items()
-            if not self._is_too_fine(group, own[:, 0])
-        }
+        kept = {group: own for group, own in found.items() if not self._is_too_fine(group, own[:, 0])}
+        return {group: self.scale * convert_to_inputs(own, self.prior) for group, own in kept.items()}
 
     def select_learnable(self, inputs: Mapping[Group, Array]) -> dict[Group, Array]:
         """Return the inputs that the network could do without: frequent values, alone or in few combinations."""

@@ -189,17 +189,9 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
     # The digests of 0.5.0 lack these keys. The checksum of the rows covers any effect that they have.
-    added = ("data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe")
-    for key in (
-        REVISION,
-        *added,
-        "data.pixel_range",
-        "data.palette",
-        "data.spaced_tags",
-        "data.tag_names",
-        "training.int8",
-    ):
-        given.pop(key, None)
+    added = ["data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe"]
+    added += ["data.pixel_range", "data.palette", "data.spaced_tags", "data.tag_names", "training.int8", REVISION]
+    given = {key: value for key, value in given.items() if key not in added}
     given = {key: value for key, value in given.items() if value or not key.endswith((".amounts", ".lora_rank"))}
     given = {key: value for key, value in given.items() if value is not None or not key.endswith(".padding")}
     run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]

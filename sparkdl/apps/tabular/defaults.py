@@ -198,13 +198,9 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     stopping = EarlyStopping(monitor, patience=patience)
     can_stop = info.valid_rows and info.can_select_epoch
     keep_callbacks = not can_stop or any(isinstance(c, EarlyStopping) for c in components.callbacks)
-    return FitComponents(
-        MemberMean(loss),
-        components.optimizer or optimizer,
-        components.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine()),
-        training,
-        components.callbacks if keep_callbacks else (*components.callbacks, stopping),
-    )
+    schedule = components.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine())
+    callbacks = components.callbacks if keep_callbacks else (*components.callbacks, stopping)
+    return FitComponents(MemberMean(loss), components.optimizer or optimizer, schedule, training, callbacks)
 
 
 def choose_monitored_metric(task: Task, loss: Loss, values: TabularDefaults) -> str:

@@ -33,18 +33,9 @@ class DefaultRecipe(Recipe):
     preset: TabularModelPreset
 
     operations = frozenset({"large batches", "ensembles", "distillation", "architecture search"})
-
-    @property
-    def detects_text(self) -> bool:
-        return True
-
-    @property
-    def infers_kinds(self) -> bool:
-        return True
-
-    @property
-    def reads_target_statistics(self) -> bool:
-        return True
+    detects_text = True
+    infers_kinds = True
+    reads_target_statistics = True
 
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         return expand_vector_features_in_spec(data, spec)
@@ -122,9 +113,7 @@ class OwnNetworkRecipe(DefaultRecipe):
 
     net: Layer
 
-    @property
-    def chooses_network(self) -> bool:
-        return False
+    chooses_network = False
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         if not find_encoders(self.net, info.shape):

@@ -108,12 +108,10 @@ def _remove_unused_keys(statistics: TargetStatistics) -> TargetStatistics:
     used = sorted({0, *itertools.chain(*statistics.groups)})
     keys: list[str | TimeKey] = [*statistics.vocabularies, *statistics.times]
     kept = [keys[i - 1] for i in used[1:]]
-    return replace(
-        statistics,
-        vocabularies={key: statistics.vocabularies[key] for key in kept if isinstance(key, str)},
-        times=tuple(key for key in kept if isinstance(key, TimeKey)),
-        groups=tuple(tuple(map(used.index, group)) for group in statistics.groups),
-    )
+    vocabularies = {key: statistics.vocabularies[key] for key in kept if isinstance(key, str)}
+    times = tuple(key for key in kept if isinstance(key, TimeKey))
+    groups = tuple(tuple(map(used.index, group)) for group in statistics.groups)
+    return replace(statistics, vocabularies=vocabularies, times=times, groups=groups)
 
 
 def _fit_vocabularies(info: DataInfo, names: list[str]) -> dict[str, Vocabulary]:

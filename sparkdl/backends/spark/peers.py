@@ -27,6 +27,7 @@ from sparkdl.backends.spark.errors import record_worker_job_error, translate_spa
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import ShardHandle
 from sparkdl.errors import TrainingError
+from sparkdl.spark.session import get_partition_index
 from sparkdl.spark.supervision import create_job_thread
 from sparkdl.spark.waits import WaitMonitor, WatchedJobs
 
@@ -65,13 +66,12 @@ class RankTask:
 
         Outside a barrier stage, an error is yielded instead of raised, so that Spark does not retry the task.
         """
-        context = TaskContext.get()
-        assert context is not None
-        run = partial(self.fn, _SparkTaskRank(self, context.partitionId(), handles))
+        rank = get_partition_index()
+        run = partial(self.fn, _SparkTaskRank(self, rank, handles))
         if self.barrier:
             run()
         else:
-            yield from _run_without_retry(run, context.partitionId())
+            yield from _run_without_retry(run, rank)
 
 
 def _run_without_retry(run: Callable[[], None], rank: int) -> Iterator[TrainingError]:

@@ -313,9 +313,8 @@ class _ShardFormatConverter:
         corrections = self._packing._corrections
         preferred = corrections.get_label_format(is_validation)
         standardize = partial(self.stats._label_stats.formats[is_validation].standardize, preferred=preferred)
-        batch = LabelBatch(
-            rows, self.spec, self.label, problems, self._image_sizes, corrections.missing_labels, standardize
-        )
+        missing = corrections.missing_labels
+        batch = LabelBatch(rows, self.spec, self.label, problems, self._image_sizes, missing, standardize)
         y = self._label_kind.read(batch)
         self.label = batch.storage
         self._stored |= batch.stored
@@ -368,9 +367,8 @@ class _ShardFormatConverter:
             if self.spec.reading.stratifies_split and self.spec.random_valid_fraction and not self.spec.key:
                 # Duplicates change sides later, when these moments can no longer be corrected.
                 counted = np.ones(len(valid), bool) if rows.w is None else rows.w > 0
-            self.stats.table.update_embedding_moments(
-                table, x[counted, 0].view(build_record_dtype(table)), payloads[counted]
-            )
+            counted_records = x[counted, 0].view(build_record_dtype(table))
+            self.stats.table.update_embedding_moments(table, counted_records, payloads[counted])
         if payloads is not None:
             columns += [(pa.field("v", pa.large_binary()), pa.array(payloads, pa.large_binary()))]
         columns += [(pa.field("h", pa.uint64()), pa.array(h))]

@@ -15,7 +15,6 @@ from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
-from pyspark import TaskContext
 from pyspark.sql import DataFrame
 
 from sparkdl._counting import COUNTER
@@ -47,6 +46,7 @@ from sparkdl.data.spark.statistics import split_into_pieces
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import is_connect_session
+from sparkdl.spark.session import get_partition_index
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -167,12 +167,6 @@ def _plan_direct_read(table: InputTable) -> PyArrowParquetScan | ParquetRowRange
     return None if scan is None else distribute_scan(table.df, table.packing.spec, scan)
 
 
-def _get_partition_index() -> int:
-    context = TaskContext.get()
-    assert context is not None
-    return context.partitionId()
-
-
 def _read_and_count(read: TableReader, tally: Any, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in read(batches):
         yield batch
@@ -191,7 +185,7 @@ def _encode_partition(
     compile_in_background()
     rows = read(iter(batches))
     return _serialize_blocks(
-        encode_rows_and_group_by_shard(rows, packings.value[table], placement, _get_partition_index(), is_validation)
+        encode_rows_and_group_by_shard(rows, packings.value[table], placement, get_partition_index(), is_validation)
     )
 
 
@@ -200,7 +194,7 @@ def _regroup_shuffled_blocks(
 ) -> Iterator[pa.RecordBatch]:
     blocks = _deserialize_blocks(batches)
     if placement.spreads_copies:  # the driver cannot compare the new hashes with the old ones
-        blocks = _verify_checksum(blocks, checksums[_get_partition_index()])
+        blocks = _verify_checksum(blocks, checksums[get_partition_index()])
     return _serialize_blocks(regroup_blocks(blocks, placement, packings and packings.value[0]))
 
 
@@ -220,7 +214,7 @@ def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]
 
 def _write_shard(folder: str, packings: Any, key: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Write one shard's rows to the executor's disk, and yield rows with the file paths and statistics."""
-    part = _get_partition_index()
+    part = get_partition_index()
     packing = packings and packings.value[0]
     with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packing, key=key) as writer:
         for block in _join_notes(_deserialize_blocks(batches)):
@@ -254,7 +248,7 @@ def _split_notes(blocks: Iterable[ShardWriterMessage]) -> Iterator[ShardWriterMe
             yield block
             continue
         # Unique, and equal in every attempt, because Spark compares the outputs of a task's attempts.
-        key = f"{_get_partition_index()}-{hashlib.sha256(block.note.encode()).hexdigest()}"
+        key = f"{get_partition_index()}-{hashlib.sha256(block.note.encode()).hexdigest()}"
         pieces = split_into_pieces(block.note)
         for number, piece in enumerate(pieces):
             yield block._replace(note=f"{key} {number} {len(pieces)} {piece}")

@@ -131,10 +131,11 @@ def count_rows_per_partition(scan: PyArrowParquetScan) -> list[int]:
         metadata = pq.read_metadata(path)
         filled = (group for group in map(metadata.row_group, range(metadata.num_row_groups)) if group.num_rows)
         groups[path] = [(find_row_group_midpoint(group), group.num_rows) for group in filled]
-    return [
-        sum(rows for path, start, stop in extents for middle, rows in groups[path] if start <= middle < stop)
-        for extents in scan.partitions
-    ]
+
+    def count_rows(path: str, start: int, stop: int) -> int:
+        return sum(rows for middle, rows in groups[path] if start <= middle < stop)
+
+    return [sum(count_rows(*extent) for extent in extents) for extents in scan.partitions]
 
 
 def is_direct_read_error(error: BaseException) -> bool:

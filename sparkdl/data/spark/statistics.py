@@ -14,13 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
-from pyspark import TaskContext
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.shuffle import repartition_batches
 from sparkdl.data.spark.snapshots import hold_snapshot
+from sparkdl.spark.session import get_partition_index
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -117,9 +117,7 @@ def _join_pieces(rows: Iterable[dict[str, Any]]) -> Iterator[tuple[int, str]]:
 def _compute_leaf(
     compute: Callable[[Iterator[pa.RecordBatch]], str], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    context = TaskContext.get()
-    assert context is not None
-    return create_tree_node(context.partitionId(), compute(batches))
+    return create_tree_node(get_partition_index(), compute(batches))
 
 
 def _merge_children(merge: Merge, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -27,6 +27,8 @@ from sparkdl.data.tables import options as table_options
 from sparkdl.data.tables import scans as table_scans
 from sparkdl.data.tables.iceberg_metadata import find_metadata_file, is_hadoop_table, is_metadata_file
 from sparkdl.data.tables.opening import open_table, to_plain_type
+from sparkdl.data.tables.options import Revision
+from sparkdl.data.tables.scans import LakeFile, Scan, Scannable, TableSource
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.spark.jobs import is_connect_session
@@ -78,7 +80,7 @@ def describe_table(spark: SparkSession, name: str, key: str) -> str:
     return next((str(row[1]) for row in reversed(rows) if row[0] == key), "")
 
 
-def read_table(spark: SparkSession, source: table_scans.TableSource) -> DataFrame:
+def read_table(spark: SparkSession, source: TableSource) -> DataFrame:
     """Read a whole table through the session's connector, or else with deltalake or pyiceberg on the executors.
 
     Raises:
@@ -133,7 +135,7 @@ def convert_catalog_error(context: str, error: Exception) -> DataError:
     )
 
 
-def _to_spark_time_travel(revision: table_options.Revision) -> tuple[str, str]:
+def _to_spark_time_travel(revision: Revision) -> tuple[str, str]:
     """Translate to Spark's own two options. Iceberg's connector for Spark 4.1 no longer takes its older ones."""
     if revision.kind == "epoch_ms":
         if not revision.value.isdecimal():
@@ -160,10 +162,7 @@ def name_hadoop_table(spark: SparkSession, url: str) -> str:
 
 
 def _read_with_connector(
-    spark: SparkSession,
-    source: table_scans.TableSource,
-    revision: table_options.Revision | None,
-    options: Mapping[str, str],
+    spark: SparkSession, source: TableSource, revision: Revision | None, options: Mapping[str, str]
 ) -> DataFrame:
     assert source.path is not None
     path = source.path
@@ -183,7 +182,7 @@ def _read_with_connector(
     return rows
 
 
-def add_session_settings(spark: SparkSession, source: table_scans.TableSource) -> table_scans.TableSource:
+def add_session_settings(spark: SparkSession, source: TableSource) -> TableSource:
     """Give deltalake and pyiceberg the session's time zone and storage settings, which they cannot see themselves."""
 
     def to_epoch_ms(text: str) -> int:
@@ -240,11 +239,7 @@ def _translate_for_pyiceberg(spark: SparkSession, path: str, options: Collection
 
 
 def scan_files(
-    spark: SparkSession,
-    name: str,
-    table: table_scans.Scannable,
-    files: Sequence[table_scans.LakeFile],
-    schema: StructType,
+    spark: SparkSession, name: str, table: Scannable, files: Sequence[LakeFile], schema: StructType
 ) -> DataFrame:
     """Build a DataFrame whose tasks read data files of a table with deltalake or pyiceberg."""
     use_driver_python(spark)
@@ -258,10 +253,7 @@ def scan_files(
 
 
 def _run_assigned_scans(
-    table: str,
-    scans: Sequence[tuple[table_scans.Scan, int | None]],
-    schema: pa.Schema,
-    scan_indices: Iterator[pa.RecordBatch],
+    table: str, scans: Sequence[tuple[Scan, int | None]], schema: pa.Schema, scan_indices: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     for batch in scan_indices:
         for index in batch.column(0).to_pylist():

@@ -115,9 +115,8 @@ def run_rank(
     """
     inherit_security(driver.security)
     network, group = driver.network, driver.group
-    identity = RankCredentials.from_job_credentials(
-        member.rank, member.size + 1, group.job_id, group.attempt, group.secret
-    )
+    size = member.size + 1
+    identity = RankCredentials.from_job_credentials(member.rank, size, group.job_id, group.attempt, group.secret)
     with DriverConnection.connect(driver.address, identity, network, max_bytes=driver.max_answer_bytes) as link:
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})

@@ -65,9 +65,8 @@ def serve_minibatch_queue(t: Transport) -> None:
         stopping = stopping or bool(stop_request)
         waiting[rank] = limit, need
         for client, (end, enough) in list(waiting.items()):
-            answer = (
-                WorkerCommand.NONE_LEFT if assigned >= end else WorkerCommand.STOP if stopping else WorkerCommand.TRAIN
-            )
+            if_any_left = WorkerCommand.STOP if stopping else WorkerCommand.TRAIN
+            answer = WorkerCommand.NONE_LEFT if assigned >= end else if_any_left
             if answer is not WorkerCommand.TRAIN or assigned >= enough:
                 assigned += answer is WorkerCommand.TRAIN and not enough
                 t.isend(client, TAG, np.array([answer, assigned]))

@@ -35,13 +35,11 @@ class TaskRecipe(Recipe):
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         defaults = self.task.choose_defaults(info, origin.is_warm_start, given=given.training)
         replaced = {type(callback) for callback in given.callbacks}
-        return FitComponents(
-            self._build_model(info, given.loss, origin)[1],
-            given.optimizer or defaults.optimizer,
-            given.schedule or defaults.schedule,
-            merge_training(given.training, defaults.training),
-            (*(callback for callback in defaults.callbacks if type(callback) not in replaced), *given.callbacks),
-        )
+        loss = self._build_model(info, given.loss, origin)[1]
+        callbacks = (*(callback for callback in defaults.callbacks if type(callback) not in replaced), *given.callbacks)
+        optimizer = given.optimizer or defaults.optimizer
+        schedule = given.schedule or defaults.schedule
+        return FitComponents(loss, optimizer, schedule, merge_training(given.training, defaults.training), callbacks)
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return self._build_model(info, None, origin)[0]

@@ -17,7 +17,6 @@ from functools import cached_property, partial
 from typing import Any, TypeVar
 
 import pyarrow as pa
-from pyspark import TaskContext
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
@@ -45,6 +44,7 @@ from sparkdl.data.spark.parallelism import read_default_parallelism
 from sparkdl.errors import InvalidValueError
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import ConnectJobTracker
+from sparkdl.spark.session import get_partition_index
 from sparkdl.spark.slots import PARALLELISM_KEYS, read_task_cpus, uses_dynamic_allocation
 from sparkdl.spark.waits import WaitMonitor, watch_jobs
 from sparkdl.spark_settings import read_setting
@@ -250,9 +250,8 @@ def _is_local_host(host: str) -> bool:
 def _probe_driver_reachability(address: tuple[str, int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for _ in batches:
         pass  # exhaust the input, or Spark will not reuse this Python worker
-    context, reached = TaskContext.get(), True
-    assert context is not None
-    if context.partitionId() < PROBED:
+    reached = True
+    if get_partition_index() < PROBED:
         try:
             socket.create_connection(address, REACH_S).close()
         except OSError:

@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 
 import pyarrow as pa
-from pyspark import TaskContext
 from pyspark.sql import DataFrame
 
 from sparkdl.backends.spark.connect.values import VALUES, pickle_to_arrow_batches, unpickle_from_arrow_batches
@@ -20,6 +19,7 @@ from sparkdl.data.spark.handles import shard_handles_from_arrow
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import ConnectJobTracker
+from sparkdl.spark.session import get_partition_index
 from sparkdl.versions import add_note
 
 log = logging.getLogger(__name__)
@@ -94,6 +94,4 @@ class ConnectTrainingJob(SparkTrainingJob):
 
 def _run_rank_and_yield_errors(task: RankTask, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for error in task(shard_handles_from_arrow(batches)):
-        context = TaskContext.get()
-        assert context is not None
-        yield from pickle_to_arrow_batches(0, context.partitionId(), error)
+        yield from pickle_to_arrow_batches(0, get_partition_index(), error)
