@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import uses_bfloat16
+from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.conv import Conv2D
@@ -20,6 +21,7 @@ from sparkdl.ops.packed_weights import compute_checksum
 
 MIN_MADDS = 1_000_000  # per sample; smaller networks do not repay loading more kernels
 MIN_REUSE = 2  # multiply-adds per weight, without which checking the weights takes longer than packing saves
+PLAIN_LAYERS_FACTOR = 16  # of that limit, for nested layers, which neither transpose weights nor copy at merges
 MAX_FLOATS = 1 << 26  # a larger network is not copied; its wide products gain little
 
 
@@ -35,6 +37,8 @@ class Preparation:
         self._net = net
         self._in_shape = in_shape
         self._madds = net.estimate_cost(in_shape).madds if has_fusable_products(net, in_shape) else 0
+        is_graph = any(layer.is_imported or type(layer) is Graph for layer, _ in iter_layers(net, in_shape))
+        self._min_reuse = MIN_REUSE * (1 if is_graph else PLAIN_LAYERS_FACTOR)
         self._lock = threading.Lock()
         self._checksums: list[tuple[Any, int]] | None = None
         self._prepared = net
@@ -51,7 +55,7 @@ class Preparation:
             yield self._refresh(p, floats) if is_prepared else self._net
 
     def _gains(self, weights: Iterable[Any], floats: int) -> bool:
-        if self._madds < max(MIN_MADDS, MIN_REUSE * floats) or floats > MAX_FLOATS:
+        if self._madds < max(MIN_MADDS, self._min_reuse * floats) or floats > MAX_FLOATS:
             return False
         if any(W.dtype != np.float32 or (isinstance(W, Int8Matrix) and W.version == 1) for W in weights):
             return False
