@@ -39,7 +39,7 @@ from sparkdl.data.text.encoders import (
     set_generation_options,
 )
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
-from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError, reraise_as
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
@@ -1076,12 +1076,10 @@ def load(
         info = replace(info, spec=attach_task(info.spec, task.with_arrays(state.encoders)))
         metrics = task.restore_metrics(metrics, state.model.loss)
     model = state.model
-    try:
+    with reraise_as(ModelFormatError, f"The model in {path} does not match its stored data description", ValueError):
         get_task(info, model.loss).check_output_shape(model.loss, model.out_shape, info)
         if info.shape != model.in_shape:
             raise InvalidValueError(f"the network expects shape {model.in_shape}, but the features have {info.shape}")
-    except ValueError as e:
-        raise ModelFormatError(f"The model in {path} does not match its stored data description: {e}") from e
     try:
         verdict = None if state.verdict is None else Verdict._from_json(state.verdict)
         settings = None if state.settings is None else settings_from_json(state.settings)

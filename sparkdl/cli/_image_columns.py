@@ -52,9 +52,8 @@ def apply_layout(args: argparse.Namespace, spark: SparkSession | None) -> dict[s
     folder = None
     is_required = needs_label(args) and not args.label
     if args.may_be_folder:
-        folder = open_folder(
-            args.data, args.label or (), spark if is_remote(args.data) else None, is_required=is_required
-        )
+        remote_session = spark if is_remote(args.data) else None
+        folder = open_folder(args.data, args.label or (), remote_session, is_required=is_required)
     if is_required and not (folder and folder.label):
         raise ConfigError(f"The column to predict is required for {redact(args.data)}; got none. Pass --label.")
     if folder is None:

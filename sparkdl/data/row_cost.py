@@ -85,12 +85,9 @@ def _weigh_texts(operations: float, encoders: Mapping[str, Encoder], answer_toke
         return RowCost(operations, is_pretrained=True, decodes_image=True)
     tokens = {name: encoder.in_shape[0] for name, encoder in encoders.items()}
     fixed_tokens = SPECIAL_TOKENS + answer_tokens
-    return RowCost(
-        operations * (fixed_tokens + SHORT_TEXT_TOKENS) / max(tokens.values()),
-        is_pretrained=True,
-        text_chars={name: TOKEN_CHARS * count for name, count in tokens.items()},
-        fixed_chars=TOKEN_CHARS * fixed_tokens,
-    )
+    short_row_operations = operations * (fixed_tokens + SHORT_TEXT_TOKENS) / max(tokens.values())
+    chars = {name: TOKEN_CHARS * count for name, count in tokens.items()}
+    return RowCost(short_row_operations, is_pretrained=True, text_chars=chars, fixed_chars=TOKEN_CHARS * fixed_tokens)
 
 
 def _select_columns(limits: Mapping[str, float], columns: Sequence[str]) -> dict[str, float]:

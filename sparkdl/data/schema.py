@@ -166,9 +166,8 @@ def _match_training_storage_dtype(validation_field: StorageField, training_field
         aligned = align_column_types(training_field.table, validation_field.table, "the training data has")
         return replace(validation_field, table=aligned)
     same_kind = validation_field.kind == training_field.kind or validation_field.kind not in SCALAR_LABELS
-    for name, a, b in zip(
-        validation_field.columns, validation_field.column_dtypes, training_field.column_dtypes, strict=True
-    ):
+    compared = zip(validation_field.columns, validation_field.column_dtypes, training_field.column_dtypes, strict=True)
+    for name, a, b in compared:
         if not same_kind or (validation_field.kind != "string" and not np.can_cast(a, b, "safe")):
             types = ["string" if t == "str" else t for t in (a, b)]
             raise DataError(

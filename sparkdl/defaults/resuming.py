@@ -104,11 +104,8 @@ class RuleValues:
         current = self.export_values()
         changed = {name: stored[name] for name in current if stored.get(name, current[name]) != current[name]}
         fit_spec = self.fit_spec
-        options = {
-            name: SCHEMA.convert_argument(key.kind, changed[f"training.{name}"], name)
-            for name, key in list_config_keys(Training).items()
-            if f"training.{name}" in changed
-        }
+        keys = {name: key for name, key in list_config_keys(Training).items() if f"training.{name}" in changed}
+        options = {name: SCHEMA.convert_argument(keys[name].kind, changed[f"training.{name}"], name) for name in keys}
         parts: dict[str, Any] = {"training": replace(fit_spec.training, **options)}
         for name in changed.keys() & {"optimizer", "schedule"}:
             parts[name] = SCHEMA.convert_argument(SECTIONS[name], changed[name], name)

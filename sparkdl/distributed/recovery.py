@@ -32,9 +32,8 @@ def send_survivor_state(link: DriverConnection, run: TrainState, arrays: Mapping
     if arrays is None:
         return
     try:
-        link.send(
-            MessageKind.SURVIVOR, {"run": run.get_progress_counters()}, {METRIC_SUMS: run.epoch_metrics, **arrays}
-        )
+        progress = run.get_progress_counters()
+        link.send(MessageKind.SURVIVOR, {"run": progress}, {METRIC_SUMS: run.epoch_metrics, **arrays})
     except TrainingError as e:  # the driver is gone too
         log.warning("a surviving worker's state did not reach the driver: %s", e)
 

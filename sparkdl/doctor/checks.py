@@ -67,12 +67,8 @@ def check_hosts(
 
 def check_network(probes: Sequence[NetworkProbeResult]) -> list[CheckResult]:
     """Check driver reachability, connections between tasks, clock skew and compute speed."""
-    return [
-        _check_driver_reachable(probes),
-        _check_connections_between_tasks(probes),
-        _check_clock_skew(probes),
-        _check_compute_speed(probes),
-    ]
+    checks = _check_driver_reachable, _check_connections_between_tasks, _check_clock_skew, _check_compute_speed
+    return [check(probes) for check in checks]
 
 
 def _report_python_versions(host_infos: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
@@ -178,10 +174,8 @@ def _check_open_files(host_infos: Sequence[HostInfo], driver: HostInfo) -> Check
     workers = len(host_infos)
     worst = min(host_infos, key=lambda f: f.max_open_files)
     base = PYTHON_DESCRIPTORS + SPARE
-    sides = [
-        (f"a worker on {worst.host}", base + count_rank_descriptors(workers), worst.max_open_files),
-        ("the driver", base + workers, driver.max_open_files),
-    ]
+    worker_side = (f"a worker on {worst.host}", base + count_rank_descriptors(workers), worst.max_open_files)
+    sides = [worker_side, ("the driver", base + workers, driver.max_open_files)]
     value = ", ".join(f"{who} needs {needed:,} of {limit:,}" for who, needed, limit in sides)
     if all(needed <= limit for _, needed, limit in sides):
         return CheckResult("open files", "ok", value)

@@ -199,10 +199,8 @@ def score_partition(
         _require_partition(manifest, value, config)
         needed = task.select_scoring_partitions(_list_sound_partitions(served.registry, manifest, value, about), value)
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
-        inputs = [
-            f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table}",
-            *(p.digest for p in manifest.partitions if p.value in needed),
-        ]
+        digests = (p.digest for p in manifest.partitions if p.value in needed)
+        inputs = [f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table}", *digests]
         inputs += [f"{name}={_identify_option(option)}" for name, option in score_options.items()]
         delta = DeltaOutput(str(out), column, value, f"sparkdl {served.registry.name}", " ".join(inputs), options or {})
         if uses_deltalake and delta.is_up_to_date():

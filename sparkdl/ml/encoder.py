@@ -172,11 +172,8 @@ def _encode_batches(
 class _EncoderWriter(StageWriter):
     def serialize_to_files(self) -> dict[str, bytes]:
         data = to_safetensors(self._stage._load_encoder().to_tensors())
-        return {
-            ENCODER_FILE: data,
-            CHECKSUM_FILE: json.dumps(compute_checksum(data)).encode(),
-            **super().serialize_to_files(),
-        }
+        checksum = json.dumps(compute_checksum(data)).encode()
+        return {ENCODER_FILE: data, CHECKSUM_FILE: checksum, **super().serialize_to_files()}
 
 
 class _EncoderReader(StageReader[PretrainedEncoder]):

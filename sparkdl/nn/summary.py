@@ -98,11 +98,8 @@ def _build_layer_row(child: NamedSublayer, indent: str, detailed_cost: bool, sha
     if shared:
         name, cost = f"{name} (shared)", replace(layer.estimate_cost(in_shape), parameters=0)
     else:
-        cost = (
-            layer.estimate_cost_excluding_children(in_shape)
-            if isinstance(layer, Container)
-            else layer.estimate_cost(in_shape)
-        )
+        estimate = layer.estimate_cost_excluding_children if isinstance(layer, Container) else layer.estimate_cost
+        cost = estimate(in_shape)
     counts = (f"{n:,}" if n else "" for n in _list_cost_columns(cost, detailed_cost))
     return (indent + name, _format_shape(layer.out_shape(in_shape)), *counts)
 

@@ -84,9 +84,8 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     given = Decision(USER, list_given_values(spec, settings, config.strategy, section.workers))
     request = replace(request, strategy=config.strategy, decisions=[given, *request.decisions])
     if not request.recipe.chooses_epochs and (request.weights is None or source.data is None):
-        declared = prepare_spec(
-            replace(request, valid=None if config.data.valid is None else open_source(config.data.valid))
-        )
+        with_validation = replace(request, valid=None if config.data.valid is None else open_source(config.data.valid))
+        declared = prepare_spec(with_validation)
         start = StartingPoint({})
         if (info := _describe_dataset_from_config(config, apply_version(declared, request, start))) is not None:
             decisions = [*request.decisions, *explain_preparation(request, declared, start)]

@@ -178,10 +178,8 @@ class AllreduceSimulator:
         hosts = RankPlacement.from_host_names(cluster.host_index_by_rank)
         if self.algorithm == "shared":
             return SharedMemoryAllreduceSimulator(cluster, nbytes)
-        schedules = ALLREDUCE | {
-            "hierarchical": HierarchicalSchedule(hosts),
-            "hierarchical_sliced": HierarchicalSchedule(hosts, hosts.max_leaders_per_host),
-        }
+        sliced = HierarchicalSchedule(hosts, hosts.max_leaders_per_host)
+        schedules = ALLREDUCE | {"hierarchical": HierarchicalSchedule(hosts), "hierarchical_sliced": sliced}
         if self.algorithm not in schedules:
             hint = format_suggestion(self.algorithm, (*schedules, "shared", *AUTOMATIC_NAMES))
             raise InvalidValueError(f"Unknown allreduce algorithm {self.algorithm!r}. {hint}")

@@ -63,9 +63,8 @@ def build_reduction_collectives(
 
 def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveScheduleSimulator:
     """Build a simulated allgather of `nbytes` per rank."""
-    return CollectiveScheduleSimulator(
-        choose_allgather(nbytes), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True
-    )
+    schedule = choose_allgather(nbytes)
+    return CollectiveScheduleSimulator(schedule, setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True)
 
 
 def simulate_synchronous_training(

@@ -133,9 +133,8 @@ def _simulate_allreduce_during_backward(
         ends = clocks + seconds
         waited += float(ends.max() - ends.mean())
         clocks = allreduce.simulate_finish_times(ends, seconds * BACKWARD_FRACTION)
-    return RawSimulationResult(
-        size * setting.steps, float(clocks.max()), allreduce.sent_bytes, np.zeros(1), waited / setting.steps
-    )
+    waiting_s = waited / setting.steps
+    return RawSimulationResult(size * setting.steps, float(clocks.max()), allreduce.sent_bytes, np.zeros(1), waiting_s)
 
 
 def _find_min_tree_fan_in(size: int, depth: int) -> int:

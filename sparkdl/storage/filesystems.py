@@ -161,10 +161,8 @@ def _resolve_s3_settings(bucket: str | None, options: Mapping[str, str] | None) 
     if not bucket or "@" in bucket:
         raise ConfigError("An S3 URL must have the form s3://bucket/path. Pass credentials in environment variables.")
     settings = dict(options or {})
-    variables = {
-        "aws_endpoint_url": ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"],
-        "aws_region": ["AWS_REGION", "AWS_DEFAULT_REGION"],
-    }
+    endpoints = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]
+    variables = {"aws_endpoint_url": endpoints, "aws_region": ["AWS_REGION", "AWS_DEFAULT_REGION"]}
     if "aws_access_key_id" not in settings:
         variables |= {key: [key.upper()] for key in ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")}
     for key, names in variables.items():

@@ -93,9 +93,8 @@ class Lock:
         """
         with Lock(self.files, f"{self.path}.lock", self.what, 2 * LEASE_S):
             if self._read_owner_and_heartbeat() == stale:
-                log.warning(
-                    "%s was in use by %s, which has stopped; taking over", self.what, _format_owner(stale.owner)
-                )
+                owner = _format_owner(stale.owner)
+                log.warning("%s was in use by %s, which has stopped; taking over", self.what, owner)
                 self.files.delete(self.path)
 
     def _try_create_lock_file(self) -> bool:

@@ -124,9 +124,8 @@ class ObjectStoreFiles:
         with _convert_to_os_errors(source):
             try:
                 for suffix in suffixes:
-                    self._writable_store.copy(
-                        self._to_object_key(source) + suffix, self._to_object_key(target) + suffix
-                    )
+                    source_key = self._to_object_key(source) + suffix
+                    self._writable_store.copy(source_key, self._to_object_key(target) + suffix)
             except BaseException:
                 with suppress(OSError):
                     self.delete(target)

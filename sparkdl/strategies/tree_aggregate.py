@@ -179,9 +179,8 @@ class _TreeAggregateTrainer(DriverSteps):
                 rows = None if divided is None else stack.enter_context(self._backend.share(divided))
             dz = None
             if self._gathers_negatives:
-                parts = self._gather(
-                    functools.partial(_embed_rows, self._task, epoch, index, (weights, rows, None)), self._pace
-                )
+                embed = functools.partial(_embed_rows, self._task, epoch, index, (weights, rows, None))
+                parts = self._gather(embed, self._pace)
                 with np.errstate(all="ignore"):
                     whole, self._compared = negatives.compare_rows(loop.task.metrics, np.concatenate(parts))
                 by_shard = np.split(whole, np.cumsum([len(part) for part in parts[:-1]]))

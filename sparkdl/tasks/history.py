@@ -325,12 +325,8 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         results = evaluate(rows)
         metrics, baseline = split_baseline(results)
         comparison = [[name, value, baseline.get(name)] for name, value in metrics.items()]
-        return {
-            "results": dict(results),
-            "comparison": comparison,
-            "baseline": self.baseline_name,
-            **self.describe(net, rows),
-        }
+        description = self.describe(net, rows)
+        return {"results": dict(results), "comparison": comparison, "baseline": self.baseline_name, **description}
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
         """Append the test rows to the training rows, because a prediction needs the whole history."""

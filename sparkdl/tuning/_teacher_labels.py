@@ -131,9 +131,8 @@ def _soften_batches(
             labels = batch[name].cast(predicted.type)
             if classes:  # which implies a single label column
                 probabilities = batch[PROBABILITY].flatten().to_numpy().reshape(len(batch), len(classes))
-                rows, labels, weights = _copy_rows_per_class(
-                    labels, pa.array(classes, labels.type), probabilities, soft
-                )
+                class_values = pa.array(classes, labels.type)
+                rows, labels, weights = _copy_rows_per_class(labels, class_values, probabilities, soft)
             elif pa.types.is_floating(predicted.type):
                 labels = pc.add(pc.multiply(predicted, soft), pc.multiply(labels, 1 - soft))
             targets[name] = labels

@@ -50,12 +50,11 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
             )
     nets, shape = _align_member_output_shapes([model.model for model in models], first._scorer._task, losses[0])
     data, conversions = _move_default_scalings([model.data for model in models])
-    joined = nn.Concat(
-        [
-            nn.Sequential((*[CONVERTER] * bool(conversion), net, *_build_target_rescaling_layers(losses[0], loss)))
-            for net, loss, conversion in zip(nets, losses, conversions, strict=True)
-        ]
-    )
+    branches = [
+        nn.Sequential((*[CONVERTER] * bool(conversion), net, *_build_target_rescaling_layers(losses[0], loss)))
+        for net, loss, conversion in zip(nets, losses, conversions, strict=True)
+    ]
+    joined = nn.Concat(branches)
     stacked = nn.Sequential((joined, *_build_member_stacking_layers(len(nets), shape, models)))
     combined = nn.Model(stacked, nn.MemberMean(losses[0]), first.model.in_shape, precision=first.model.precision)
     params = np.empty(combined.layout.size, first.params.dtype)

@@ -279,9 +279,8 @@ def run_search(
         settings = share_version(settings, tune, request, start, saved)
         shard_cache = stack.enter_context(ShardCache(request, start, inference, tune.workers, master))
         patterns = (freeze,) if isinstance(freeze, str) else tuple(freeze)
-        trials = TrialFactory(
-            settings, tune, shard_cache, start, free, patterns, follows_fit=saved.get(FOLLOWS_FIT, not saved)
-        )
+        follows_fit = saved.get(FOLLOWS_FIT, not saved)
+        trials = TrialFactory(settings, tune, shard_cache, start, free, patterns, follows_fit=follows_fit)
         info = _prepare_data(trials)
         journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)
@@ -445,11 +444,5 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
     if stop_reason is None:
         model = trial_factory._finish(model, best[0].values)
     settings = trial_factory.to_config_sections(best[0].values)
-    return SearchResult(
-        model,
-        tuple(records),
-        trial_factory.monitored_metric,
-        settings,
-        stop_reason,
-        trial_factory.baseline_hyperparameters,
-    )
+    baseline = trial_factory.baseline_hyperparameters
+    return SearchResult(model, tuple(records), trial_factory.monitored_metric, settings, stop_reason, baseline)

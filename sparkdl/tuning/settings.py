@@ -124,14 +124,8 @@ class TrialSettings:
         config = use_stored_base(config)
         chosen = {name: config.get_user_specified_section(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
-        return cls(
-            config.resolve_spec(),
-            model,
-            **chosen,
-            training=config.training,
-            strategy=config.strategy,
-            python_errors=False,
-        )
+        spec = config.resolve_spec()
+        return cls(spec, model, **chosen, training=config.training, strategy=config.strategy, python_errors=False)
 
     def with_overrides(self, values: Values) -> TrialSettings:
         """Return a copy with the dotted keys in `values` overridden.

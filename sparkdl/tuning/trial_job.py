@@ -135,9 +135,8 @@ class TrialJob:
             *copy.deepcopy([*self.callbacks, BestModel(self.monitor, self.mode)]),
             *stoppers,
         ]
-        model = train_on_shards(
-            task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None
-        )
+        writer = saved if self.resumable else None
+        model = train_on_shards(task, run, self.strategy, shards, backend, all_callbacks, writer)
         values = model.history[self.monitor]
         score, best = _find_best_epoch(values, self.monitor, self.mode)
         return TrialOutcome(

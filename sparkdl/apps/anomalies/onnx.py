@@ -146,11 +146,8 @@ class DenoiserGraph:
                 parts["numbers"][name] = self._emit_number(feature, values)
             else:
                 parts["times"][name] = values
-        return {
-            kind: GraphOutput(graph.writer.concatenate(list(columns.values())), kinds[kind], tuple(columns))
-            for kind, columns in parts.items()
-            if columns
-        }
+        joined = {kind: graph.writer.concatenate(list(columns.values())) for kind, columns in parts.items() if columns}
+        return {kind: GraphOutput(tensor, kinds[kind], tuple(parts[kind])) for kind, tensor in joined.items()}
 
     def _emit_number(self, feature: AsinhFeatureEncoder, values: ExportedTensor) -> ExportedTensor:
         """Invert the asinh encoding. The last steps use float64, because a column's mean may far exceed its spread."""

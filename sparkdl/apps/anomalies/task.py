@@ -129,13 +129,10 @@ class DenoisingTask(NetworkTask):
                 f"{list(spec.ambiguous)}. Set the kinds of these columns in data.columns instead."
             )
         numbers = {name: self._rescale(kind, name) for name, kind in spec.columns.items() if isinstance(kind, Number)}
-        return replace(
-            defaults.fill_preprocessing(spec, has_validation_set, self.valid_fraction),
-            columns={**spec.columns, **numbers},
-            numbers=self._rescale(spec.numbers or Number(), "data.numbers"),
-            standardize=False,
-            standardize_target=False,
-        )
+        filled = defaults.fill_preprocessing(spec, has_validation_set, self.valid_fraction)
+        columns = {**spec.columns, **numbers}
+        rescaled = self._rescale(spec.numbers or Number(), "data.numbers")
+        return replace(filled, columns=columns, numbers=rescaled, standardize=False, standardize_target=False)
 
     def _rescale(self, kind: Number, name: str) -> Number:
         if kind.scale not in ("standard", "asinh"):

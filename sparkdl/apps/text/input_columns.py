@@ -48,9 +48,8 @@ def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
             return names
     others = [name for name in present if name not in select_sources(present, info.spec.label_columns)]
     path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
-    columns = profile_columns(
-        open_source(rows).read_sample(others or present, SAMPLE_ROWS), others or present, rows, path
-    )
+    sample = open_source(rows).read_sample(others or present, SAMPLE_ROWS)
+    columns = profile_columns(sample, others or present, rows, path)
     suitable = [column for column in columns if _suits(column, encoder.modality)]
     # Ids and categories are single words.
     if len(phrases := [column for column in suitable if column.longest_text != 1]) >= len(own):

@@ -150,14 +150,9 @@ class ClusterLog:
     def _read_pod_status(self, namespace: str, name: str) -> dict[str, Any]:
         """Return a pod's status, whose termination message Spark does not log. It is empty if it cannot be read."""
         server = self._properties["spark.master"].removeprefix("k8s://")
-        request = {
-            "server": server if "://" in server else f"https://{server}",
-            "namespace": namespace,
-            "name": name,
-            "properties": {
-                key: value for key, value in self._properties.items() if key.startswith("spark.kubernetes.")
-            },
-        }
+        url = server if "://" in server else f"https://{server}"
+        properties = {key: value for key, value in self._properties.items() if key.startswith("spark.kubernetes.")}
+        request = {"server": url, "namespace": namespace, "name": name, "properties": properties}
         script = self._staging_dir / "read_pod.py"
         script.write_text(inspect.getsource(read_pod))
         settings = self._staging_dir / "read_pod.conf"  # in place of the site's, whose files would be downloaded

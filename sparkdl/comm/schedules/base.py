@@ -84,10 +84,9 @@ def shift_message_ranges(steps: Iterator[ScheduleStep], offset: int) -> Iterator
         Each step with its index ranges shifted.
     """
     for sends, recvs in steps:
-        yield ScheduleStep(
-            tuple(Send(peer, a + offset, b + offset) for peer, a, b in sends),
-            tuple(Recv(peer, a + offset, b + offset, how) for peer, a, b, how in recvs),
-        )
+        shifted_sends = tuple(Send(peer, a + offset, b + offset) for peer, a, b in sends)
+        shifted_recvs = tuple(Recv(peer, a + offset, b + offset, how) for peer, a, b, how in recvs)
+        yield ScheduleStep(shifted_sends, shifted_recvs)
 
 
 def restrict_schedule_to_ranks(

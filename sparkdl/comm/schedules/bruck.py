@@ -39,8 +39,7 @@ class BruckAllgather:
             chunks = min(held, size - held)
             target = (rank - held) % size
             source = (rank + held) % size
-            yield ScheduleStep(
-                tuple(Send(target, a, b) for a, b in list_ranges(rank, chunks)),
-                tuple(Recv(source, a, b) for a, b in list_ranges(source, chunks)),
-            )
+            sends = tuple(Send(target, a, b) for a, b in list_ranges(rank, chunks))
+            recvs = tuple(Recv(source, a, b) for a, b in list_ranges(source, chunks))
+            yield ScheduleStep(sends, recvs)
             held <<= 1

@@ -146,9 +146,8 @@ class InProcessTransport(Transport):
         if message.header != expected:
             reason = f"rank {self.rank} expects {expected}, rank {peer} sent {message.header}"
             operation = describe_operation(operation_name, peer, tag, out)
-            raise self._mark_failed_and_notify_peers(
-                errors.MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation)
-            )
+            mismatch = errors.MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation)
+            raise self._mark_failed_and_notify_peers(mismatch)
         consume_payload(message.buf)
         pair.receipts.put(expected.sequence)
 
@@ -178,9 +177,8 @@ class InProcessTransport(Transport):
         operation, elapsed_s = describe_operation(operation_name, peer, tag, buf), time.monotonic() - start
         if self._group.failure is not None:
             raise self._relay_failure(self._group.failure, peer, operation, elapsed_s)
-        raise self._mark_failed_and_notify_peers(
-            kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s)
-        )
+        failure = kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s)
+        raise self._mark_failed_and_notify_peers(failure)
 
     def _relay_failure(
         self, first: errors.CommError, peer: int, operation: str, elapsed_s: float = 0.0

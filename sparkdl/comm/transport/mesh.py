@@ -143,9 +143,8 @@ class FullMeshTransport(Transport):
             if not transfer.done:
                 self.wait_for_transfer(transfer, wait := _BlockingOperation(operation_name, peer, tag, out))
         except ChannelClosed as error:
-            raise self._handle_closed_channel(
-                _BlockingOperation(operation_name, peer, tag, out), peer, error
-            ) from error
+            blocked = _BlockingOperation(operation_name, peer, tag, out)
+            raise self._handle_closed_channel(blocked, peer, error) from error
         except UnexpectedMessage as error:
             wait = wait or _BlockingOperation(operation_name, peer, tag, out)
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"

@@ -58,11 +58,8 @@ def detect_separator_and_header(
             index = _find_header(rows, wanted) if options.header and options.skip_rows is None else 0
             fields = rows[index][0]
             uniform = sum(len(row) == len(fields) for row, _ in rows[index:]) / len(rows)
-            score = (
-                len(wanted.intersection(map(_normalize_column_name, fields))),
-                (len(fields) > 1) * uniform,
-                uniform,
-            )
+            matches = len(wanted.intersection(map(_normalize_column_name, fields)))
+            score = (matches, (len(fields) > 1) * uniform, uniform)
             candidates.append((score, sep, rows, index))
     if not candidates:
         return layout

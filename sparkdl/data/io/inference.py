@@ -310,12 +310,8 @@ class TypeInference:
         by_decimal = {None: formats.NUMBER_FORMATS, ".": (PLAIN, DECIMAL_POINT), ",": (DECIMAL_COMMA,)}
         numbers, times = (*by_decimal[self.options.decimal], BOOLEAN), (*self._date_patterns, *formats.TIME_FORMATS)
         plain = (numbers[0], BOOLEAN)
-        allowed = {
-            "any": numbers + times,
-            "number": numbers,
-            "code": plain,
-            "unused": (*plain, *self._date_patterns, ISO),
-        }
+        unused = (*plain, *self._date_patterns, ISO)
+        allowed = {"any": numbers + times, "number": numbers, "code": plain, "unused": unused}
         return allowed.get(role, times)
 
     def _replace_missing_markers_with_null(self, name: str, column: pa.Array) -> pa.Array:

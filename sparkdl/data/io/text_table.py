@@ -390,9 +390,8 @@ class CsvJsonReader:
         for warning, files in sorted(paths.items()):
             log.warning("%s%s %s", min(files), f" (and {len(files) - 1} more)" if len(files) > 1 else "", warning)
         if damaged := [result.state for result in results if result.state.dropped]:
-            log.warning(
-                "skipped %d malformed row(s), the first in %s", sum(s.dropped for s in damaged), damaged[0].path
-            )
+            dropped = sum(s.dropped for s in damaged)
+            log.warning("skipped %d malformed row(s), the first in %s", dropped, damaged[0].path)
 
 
 def _unify_column_names(results: Sequence[SchemaScanResult]) -> None:

@@ -283,10 +283,8 @@ def _examine_partition(
     names: list[str], missing: Sequence[str], units: Mapping[str, str], batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     findings = examine_batches((batch.rename_columns(names) for batch in batches), missing, units=units)
-    rows = [
-        {"name": name, "finding": list(each), "count": found[each]}
-        for name, found in findings.items()
-        for each in found
-    ]
+    rows = []
+    for name, found in findings.items():
+        rows += [{"name": name, "finding": list(each), "count": found[each]} for each in found]
     if rows:
         yield pa.RecordBatch.from_pylist(rows)

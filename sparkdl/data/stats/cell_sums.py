@@ -118,11 +118,8 @@ class CellSums(NamedTuple):
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict, with the arrays compressed and in Base64."""
         data = np.diff(self.cells, prepend=0).astype("<i8").tobytes() + self.sums.astype("<f4").tobytes()
-        return {
-            "cells": len(self.cells),
-            "data": base64.b64encode(zlib.compress(data, 1)).decode(),
-            "limit": self.limit if isinstance(self.limit, int) else list(self.limit),
-        }
+        limit = self.limit if isinstance(self.limit, int) else list(self.limit)
+        return {"cells": len(self.cells), "data": base64.b64encode(zlib.compress(data, 1)).decode(), "limit": limit}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], targets: int) -> CellSums:

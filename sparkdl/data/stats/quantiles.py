@@ -70,13 +70,9 @@ class RowSample:
         with np.errstate(over="ignore"):
             small = x.astype(np.float32)
         x = small if np.array_equal(small, x, equal_nan=True) else x
-        return {
-            "columns": x.shape[1],
-            "rows": self.rows,
-            "h": base64.b64encode(self.row_hashes.tobytes()).decode(),
-            "type": x.dtype.name,
-            "x": base64.b64encode(x.tobytes()).decode(),
-        }
+        hashes = base64.b64encode(self.row_hashes.tobytes()).decode()
+        values = base64.b64encode(x.tobytes()).decode()
+        return {"columns": x.shape[1], "rows": self.rows, "h": hashes, "type": x.dtype.name, "x": values}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> RowSample:

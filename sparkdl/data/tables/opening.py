@@ -67,12 +67,9 @@ def open_storage_from_options(path: str, options: Mapping[str, Any]) -> Files | 
     """Return an object store's file system if the options hold storage settings of deltalake or pyiceberg."""
     scheme = path.partition("://")[0]
     spellings = next((names for schemes, names in STORAGE_SETTINGS.items() if scheme in schemes), {})
-    settings = {
-        setting: value
-        for name, value in to_text_options(options).items()
-        for setting, pattern in spellings.items()
-        if re.fullmatch(pattern, name, re.IGNORECASE)
-    }
+    settings: dict[str, str] = {}
+    for name, value in to_text_options(options).items():
+        settings |= {key: value for key, pattern in spellings.items() if re.fullmatch(pattern, name, re.IGNORECASE)}
     return open_filesystem(path, settings) if settings else None
 
 

@@ -200,6 +200,5 @@ def _dictionary_encode_hashes(category_hashes: Array) -> EncodedCategories:
     """Split an array of hashed category values into its distinct hashes and an index per value (-1 if missing)."""
     codes, which = np.unique(category_hashes, return_inverse=True)
     has_missing = int(len(codes) > 0 and codes[0] == 0)
-    return EncodedCategories(
-        pa.array(codes[has_missing:].view(np.int64)), which.reshape(category_hashes.shape) - has_missing
-    )
+    indices = which.reshape(category_hashes.shape) - has_missing
+    return EncodedCategories(pa.array(codes[has_missing:].view(np.int64)), indices)

@@ -277,13 +277,11 @@ class TargetStatistics:
     def from_json(cls, data: Mapping[str, Any]) -> TargetStatistics:
         """Rebuild the statistics from the output of `to_json`."""
         classes, bounds, scales, unit = data["targets"]
-        return cls(
-            {name: Vocabulary.from_json(vocabulary) for name, vocabulary in data["vocabularies"]},
-            tuple(map(tuple, data["groups"])),
-            Targets(tuple(classes), tuple(bounds), tuple(scales), unit),
-            cell_sums.CellSums.from_json(data["totals"], len(scales)),
-            tuple(TimeKey(*key) for key in data.get("times", ())),
-        )
+        vocabularies = {name: Vocabulary.from_json(vocabulary) for name, vocabulary in data["vocabularies"]}
+        targets = Targets(tuple(classes), tuple(bounds), tuple(scales), unit)
+        totals = cell_sums.CellSums.from_json(data["totals"], len(scales))
+        times = tuple(TimeKey(*key) for key in data.get("times", ()))
+        return cls(vocabularies, tuple(map(tuple, data["groups"])), targets, totals, times)
 
 
 def convert_to_inputs(sums: Array, prior: Array) -> Array:

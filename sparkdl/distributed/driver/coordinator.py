@@ -80,11 +80,8 @@ class Coordinator(AbstractContextManager["Coordinator"]):
         self.port: int = self._listener.getsockname()[1]
         self._unread: deque[tuple[int, tuple[int | None, str] | None]] = deque()  # new ranks, each with a due abort
         self._wake_reader = WakeEvent()
-        self._threads = [
-            self._start_thread(self._accept_connections, "accept"),
-            self._start_thread(self._read_reports, "read"),
-            self._start_thread(self._send_heartbeats, "beat"),
-        ]
+        loops = {"accept": self._accept_connections, "read": self._read_reports, "beat": self._send_heartbeats}
+        self._threads = [self._start_thread(loop, name) for name, loop in loops.items()]
 
     def receive_next_report(self, timeout_s: float) -> RankMessage | None:
         """Return the next message from any worker, or None after `timeout_s` seconds.

@@ -50,11 +50,8 @@ class CategoryHistory:
     def restart(self, info: DataInfo, rows: Frame) -> CategoryHistory:
         """Match the history to a model that was fitted from scratch. Columns without one are counted in `rows`."""
         vocabularies = get_vocabularies(info)
-        kept = {
-            name: table
-            for name, table in self.tables.items()
-            if name in vocabularies and table["value"].type == vocabularies[name].type
-        }
+        shared = {name: table for name, table in self.tables.items() if name in vocabularies}
+        kept = {name: table for name, table in shared.items() if table["value"].type == vocabularies[name].type}
         if kept.keys() == vocabularies.keys():
             return CategoryHistory(kept)
         known = {

@@ -144,14 +144,11 @@ class Updater:
     def _fit(
         self, model: TrainedModel, params: Array, name: str, copies: Mapping[str, float], settings: Mapping[str, Any]
     ) -> TrainedModel:
-        weights = SavedWeights(
-            "the previous version",
-            dict(model.model.layout.view_by_name(params)),
-            zlib.crc32(params.data),
-            model.data.to_json(),
-            encode(model.model.net),
-            encoders_to_tensors(model.data),
-        )
+        tensors = dict(model.model.layout.view_by_name(params))
+        data = model.data.to_json()
+        net = encode(model.model.net)
+        encoders = encoders_to_tensors(model.data)
+        weights = SavedWeights("the previous version", tensors, zlib.crc32(params.data), data, net, encoders)
         return fit_unless_interrupted(
             self.config,
             repeat_partitions(self.rows, copies, self._make_salt(name)),

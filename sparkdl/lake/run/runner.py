@@ -172,9 +172,8 @@ class RetrainRun:
         with self.phases, suppress(OnlyBrokenDataError), self._read_lake():
             self._status = self.registry.read_status()
             self._select_and_check_data(self._choose_warm_start_version(), save_quarantine=lambda _: None)
-        return RetrainResult(
-            self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
-        )
+        record = self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
+        return RetrainResult(record)
 
     @contextmanager
     def _read_lake(self) -> Iterator[None]:
@@ -435,12 +434,8 @@ class RetrainRun:
 
     def _record_quarantine(self, error: OnlyBrokenDataError) -> RetrainResult:
         """Store the outcome of a run that found only broken data. Such a run can be repeated without `force`."""
-        outcome = {
-            "version": None,
-            "decision": "quarantined",
-            "reason": str(error),
-            "ended": format_current_utc_time(),
-        }
+        ended = format_current_utc_time()
+        outcome = {"version": None, "decision": "quarantined", "reason": str(error), "ended": ended}
         record = self.record | outcome | {"seconds": self.phases.seconds}
         return RetrainResult(record, save_run_record(self.registry, record))
 

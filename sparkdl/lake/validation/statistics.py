@@ -215,9 +215,8 @@ class ReferenceStatistics:
         combined = {name: _add_histograms(self.columns.get(name), now) for name, now in columns.items()}
         recent = list((dict(self.partitions) | dict(partitions)).items())[-RECENT:]
         history = {name: [*self.drift.get(name, ()), round(index, 4)][-RECENT:] for name, index in drift.items()}
-        return replace(
-            self, columns={**self.columns, **combined}, partitions=dict(recent), drift={**self.drift, **history}
-        )
+        all_columns = {**self.columns, **combined}
+        return replace(self, columns=all_columns, partitions=dict(recent), drift={**self.drift, **history})
 
     def to_json(self) -> dict[str, Any]:
         """Convert the statistics to a JSON-compatible dict."""

@@ -76,10 +76,8 @@ def describe_source(module: Any, arrangement: Arrangement) -> Source:
     like = torch.zeros((), dtype=torch.float32 if first.dtype in NARROW else first.dtype, device=first.device)
     names = arrangement.call.name_inputs(module, len(arrangement.inputs))
     renamed = {x.name: name for x, name in zip(arrangement.inputs, names, strict=True)}
-    inputs = [
-        replace(x, name=name, length_of=x.length_of and renamed[x.length_of])
-        for x, name in zip(arrangement.inputs, names, strict=True)
-    ]
+    named_inputs = zip(arrangement.inputs, names, strict=True)
+    inputs = [replace(x, name=name, length_of=x.length_of and renamed[x.length_of]) for x, name in named_inputs]
     return Source(module, arrangement.call, inputs, like, any(t.dtype in NARROW for t in floats))
 
 

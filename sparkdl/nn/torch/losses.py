@@ -149,10 +149,8 @@ def _export(loss: Any, compute: Callable[..., Any], zs: Sequence[Any], y: Argume
     inputs.append(replace(y, name="targets"))
     axes = [*(targets.varying_axes or [None] * len(zs)), 0 if targets.are_padded else None]
     first = next((x.name for x, axis in zip(inputs, axes, strict=True) if axis is not None), "")
-    inputs = [
-        x if axis is None else replace(x, varying_axis=axis, length_of=first)
-        for x, axis in zip(inputs, axes, strict=True)
-    ]
+    with_axes = zip(inputs, axes, strict=True)
+    inputs = [x if axis is None else replace(x, varying_axis=axis, length_of=first) for x, axis in with_axes]
     dtype = torch.float64 if zs[0].dtype == torch.float64 else torch.float32
     return import_module(TorchLoss(compute), Arrangement(inputs, Call(tuple(range(len(inputs))))), loss, dtype).graph
 

@@ -42,12 +42,9 @@ def _build_small_image_stem() -> list[Layer]:
 
 
 def _build_inception_a(pool_filters: int) -> Layer:
-    return concat_branches(
-        inception_conv(64, 1),
-        [*inception_conv(48, 1), *inception_conv(64, 5, 1, 2)],
-        [*inception_conv(64, 1), *inception_conv(96, 3, 1, 1), *inception_conv(96, 3, 1, 1)],
-        _build_pool_branch(pool_filters),
-    )
+    five = [*inception_conv(48, 1), *inception_conv(64, 5, 1, 2)]
+    double = [*inception_conv(64, 1), *inception_conv(96, 3, 1, 1), *inception_conv(96, 3, 1, 1)]
+    return concat_branches(inception_conv(64, 1), five, double, _build_pool_branch(pool_filters))
 
 
 def _build_reduction_b() -> Layer:
@@ -63,12 +60,8 @@ def _build_inception_c(width: int) -> Layer:
         *_build_nx1_conv(width),
         *_build_1xn_conv(192),
     ]
-    return concat_branches(
-        inception_conv(192, 1),
-        [*inception_conv(width, 1), *_build_1xn_conv(width), *_build_nx1_conv(192)],
-        double,
-        _build_pool_branch(192),
-    )
+    single = [*inception_conv(width, 1), *_build_1xn_conv(width), *_build_nx1_conv(192)]
+    return concat_branches(inception_conv(192, 1), single, double, _build_pool_branch(192))
 
 
 def _build_reduction_d() -> Layer:
@@ -79,12 +72,9 @@ def _build_reduction_d() -> Layer:
 
 def _build_inception_e() -> Layer:
     both = concat_branches(_build_1xn_conv(384, 3), _build_nx1_conv(384, 3))
-    return concat_branches(
-        inception_conv(320, 1),
-        [*inception_conv(384, 1), both],
-        [*inception_conv(448, 1), *inception_conv(384, 3, 1, 1), both],
-        _build_pool_branch(192),
-    )
+    single = [*inception_conv(384, 1), both]
+    double = [*inception_conv(448, 1), *inception_conv(384, 3, 1, 1), both]
+    return concat_branches(inception_conv(320, 1), single, double, _build_pool_branch(192))
 
 
 def _build_pool_branch(filters: int) -> list[Layer]:

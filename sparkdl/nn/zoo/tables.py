@@ -188,14 +188,9 @@ def ft_transformer(
     """
     check_limit("blocks", blocks, MAX_BLOCKS)
     hidden = 4 * dim // 3
-    gate = Graph(
-        [
-            Node("values", "input", Slice(1, 0, hidden)),
-            Node("gates", "input", Sequential([Slice(1, hidden), ReLU()])),
-            Node("gated", ("values", "gates"), merge="multiply"),
-        ],
-        "gated",
-    )
+    values = Node("values", "input", Slice(1, 0, hidden))
+    gates = Node("gates", "input", Sequential([Slice(1, hidden), ReLU()]))
+    gate = Graph([values, gates, Node("gated", ("values", "gates"), merge="multiply")], "gated")
     block = TransformerBlock(heads, 2 * hidden, dropout, activation=gate)
     head = [Slice(0, 0, 1), Flatten(), LayerNorm(), ReLU(), Dense(classes)]
     nodes = [

@@ -51,10 +51,8 @@ class MicrobatchSplitter:
 
     def list_validation_batch_sizes(self, max_rows_per_rank: int) -> list[tuple[int, ...]]:
         """Split the validation data into batches, and list each batch's row count per rank."""
-        return [
-            tuple(max(0, min(max_rows_per_rank, n - at)) for n in self._valid)
-            for at in range(0, max(self._valid), max_rows_per_rank)
-        ]
+        starts = range(0, max(self._valid), max_rows_per_rank)
+        return [tuple(max(0, min(max_rows_per_rank, n - at)) for n in self._valid) for at in starts]
 
     def get_local_sample_count(self, counts: tuple[int, ...]) -> int:
         """Select this rank's entry from per-rank row counts."""

@@ -70,9 +70,5 @@ def _list_passes_in_direction(
     order, so messages arrive in the order of the posted receives.
     """
     turns = range(chunks) if direction == "forward" else range(chunks - 1, -1, -1)
-    return [
-        PipelinePass(direction, i, chunk)
-        for group in range(0, microbatches, stages)
-        for chunk in turns
-        for i in range(group, min(group + stages, microbatches))
-    ]
+    groups = [range(start, min(start + stages, microbatches)) for start in range(0, microbatches, stages)]
+    return [PipelinePass(direction, i, chunk) for group in groups for chunk in turns for i in group]

@@ -72,9 +72,8 @@ class ModelParallelTrainer(WorkerSteps):
             update = self._async_passes.run(epoch, index)
         busy_s = time.perf_counter() - started - passes.waited_s
         stopping = context.stop_request is not None
-        totals = np.array(
-            [update.loss, update.weight, update.rows, stopping, reduction.has_nonfinite_gradient], np.float64
-        )
+        scalars = [update.loss, update.weight, update.rows, stopping, reduction.has_nonfinite_gradient]
+        totals = np.array(scalars, np.float64)
         recursive_doubling_allreduce(self._sync_group, totals)
         self._busy[passes.place.stage] += busy_s, time.perf_counter() - started
         sums.set_totals(*totals[:3].tolist())

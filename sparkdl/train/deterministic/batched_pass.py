@@ -171,10 +171,8 @@ class _ForwardBackwardPass:
                     x, cache = run_forward(layer, p, x, self.parts[0].ctx.for_sublayer(name))
                     self.caches.append(cache)
                     continue
-                results = [
-                    run_forward(layer, p, x[at], part.ctx.for_sublayer(name))
-                    for part, at in zip(self.parts, self.rows, strict=True)
-                ]
+                assigned = zip(self.parts, self.rows, strict=True)
+                results = [run_forward(layer, p, x[at], part.ctx.for_sublayer(name)) for part, at in assigned]
             x = np.concatenate([y for y, _ in results])
             self.caches.append(_PerWorkerActivations([cache for _, cache in results]))
         return x
