@@ -24,7 +24,7 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic, lower_builtin, models, register_model, type_callable
 
-from sparkdl.compiled.emitter import BYTES, VectorEmitter, has_avx512
+from sparkdl.compiled.emitter import BYTES, VectorEmitter
 from sparkdl.compiled.pairs import PairEmitter
 
 
@@ -33,18 +33,17 @@ class PointerType(types.CPointer):
 
 
 class VectorType(types.Type):
-    """The numba type of a SIMD vector of float32 or float64 values. Only `zero_register` gives fewer than 64 bytes."""
+    """The numba type of a SIMD vector of float32 or float64 values."""
 
-    def __init__(self, dtype: Any, *, nbytes: int = BYTES) -> None:
+    def __init__(self, dtype: Any) -> None:
         self.dtype = dtype
-        self.nbytes = nbytes
-        super().__init__(f"simd{nbytes}_{dtype}")
+        super().__init__(f"simd{BYTES}_{dtype}")
 
 
 class _VectorDataModel(models.PrimitiveModel):
     def __init__(self, manager: Any, kind: VectorType) -> None:
         element = manager.lookup(kind.dtype).get_value_type()
-        super().__init__(manager, kind, ir.VectorType(element, 8 * kind.nbytes // kind.dtype.bitwidth))
+        super().__init__(manager, kind, ir.VectorType(element, 8 * BYTES // kind.dtype.bitwidth))
 
 
 def _register_operator(operation: Any, left: type, right: type, emit: Callable[..., Any]) -> None:
@@ -66,19 +65,14 @@ class _IntrinsicCallEmitter(VectorEmitter):
     """Emits the LLVM IR of one call of an intrinsic, for the element type of the call's first argument."""
 
     def __init__(self, context: Any, builder: Any, argument_types: tuple[Any, ...]) -> None:
-        super().__init__(context, builder, argument_types[0].dtype, nbytes=_find_vector_bytes(argument_types))
+        super().__init__(context, builder, argument_types[0].dtype)
         self.argument_types = argument_types
 
 
-def _find_vector_bytes(argument_types: tuple[Any, ...]) -> int:
-    """Return the size of the vectors that a call works on: that of its first vector argument, if it has one."""
-    return next((kind.nbytes for kind in argument_types if isinstance(kind, VectorType)), BYTES)
-
-
-def _define_intrinsic(result_type: Callable[[Any, int], Any]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def _define_intrinsic(result_type: Callable[[Any], Any]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Decorate a function that emits LLVM IR, so that numba kernels can call it without the emitter argument.
 
-    `result_type` maps the element type of the first argument and the vector size to the numba type of the result.
+    `result_type` maps the element type of the first argument to the numba type of the result.
     """
 
     def create_intrinsic(emit: Callable[..., Any]) -> Callable[..., Any]:
@@ -88,7 +82,7 @@ def _define_intrinsic(result_type: Callable[[Any, int], Any]) -> Callable[[Calla
                 result = emit(_IntrinsicCallEmitter(context, builder, argument_types), *values)
                 return context.get_dummy_value() if result is None else result
 
-            result = result_type(argument_types[0].dtype, _find_vector_bytes(argument_types))
+            result = result_type(argument_types[0].dtype)
             return result(types.StarArgTuple.from_types(argument_types)), generate_ir
 
         infer_types.__name__, infer_types.__doc__ = emit.__name__, emit.__doc__
@@ -98,19 +92,19 @@ def _define_intrinsic(result_type: Callable[[Any, int], Any]) -> Callable[[Calla
     return create_intrinsic
 
 
-_returns_vector = _define_intrinsic(lambda dtype, nbytes: VectorType(dtype, nbytes=nbytes))
-_returns_scalar = _define_intrinsic(lambda dtype, _: dtype)
-_returns_integer = _define_intrinsic(lambda *_: types.int64)
-_returns_none = _define_intrinsic(lambda *_: types.void)
+_returns_vector = _define_intrinsic(VectorType)
+_returns_scalar = _define_intrinsic(lambda dtype: dtype)
+_returns_integer = _define_intrinsic(lambda _: types.int64)
+_returns_none = _define_intrinsic(lambda _: types.void)
 
 
-@_define_intrinsic(lambda dtype, _: PointerType(dtype))
+@_define_intrinsic(PointerType)
 def get_pointer(emitter: _IntrinsicCallEmitter, array: Any) -> Any:
     """Return a raw pointer to an array's first element."""
     return emitter.context.make_array(emitter.argument_types[0])(emitter.context, emitter.builder, array).data
 
 
-@_define_intrinsic(lambda *_: PointerType(types.int64))
+@_define_intrinsic(lambda _: PointerType(types.int64))
 def as_int64_pointer(emitter: _IntrinsicCallEmitter, pointer: Any) -> Any:
     """Reinterpret a pointer as a pointer to int64 values."""
     return emitter.builder.bitcast(pointer, emitter.index.as_pointer())
@@ -135,22 +129,9 @@ def fill_vector(emitter: _IntrinsicCallEmitter, like: Any, value: Any) -> Any:
     return emitter.broadcast_scalar(emitter.context.cast(emitter.builder, value, value_type, like_type.dtype))
 
 
-@_define_intrinsic(lambda dtype, _: VectorType(dtype, nbytes=_count_register_bytes()))
-def zero_register(emitter: _IntrinsicCallEmitter, like: Any) -> Any:
-    """Return a vector of zeros that fills one register, for kernels that must keep many vectors in registers."""
-    return VectorEmitter(emitter.context, emitter.builder, emitter.dtype, nbytes=_count_register_bytes()).zero
-
-
-def _count_register_bytes() -> int:
-    return BYTES if has_avx512() else BYTES // 2
-
-
 @_returns_vector
-def load_vector(emitter: _IntrinsicCallEmitter, pointer: Any, count: Any = None, like: Any = None) -> Any:
-    """Load a SIMD vector, as long as the vector `like` if there is one.
-
-    If `count` is given, at most that many elements are read and the rest are zero.
-    """
+def load_vector(emitter: _IntrinsicCallEmitter, pointer: Any, count: Any = None) -> Any:
+    """Load a SIMD vector. If `count` is given, at most that many elements are read and the rest are zero."""
     return emitter.load_vector(pointer, count)
 
 
