@@ -71,7 +71,13 @@ def start_backtest(
     planned: FitSpec, freeze: Sequence[str], shards: Shards, backend: Backend
 ) -> Iterator[StartedBacktest | None]:
     """Run the backtest of a single network beside its training, until the context exits. Yield None if it has none."""
-    if not _can_backtest(planned) or (rows := _read_sample(planned.info, shards, backend, 1)) is None:
+    try:
+        rows = _read_sample(planned.info, shards, backend, 1) if _can_backtest(planned) else None
+    except Exception as error:  # `add_later_metrics` tries again, and warns
+        get_stop_request().abort_if_cancelled(error)
+        get_stop_request().raise_if_aborted()
+        rows = None
+    if rows is None:
         yield None
         return
     signals = TrainState(np.zeros(0))

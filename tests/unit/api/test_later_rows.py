@@ -350,3 +350,15 @@ def test_the_backtest_of_a_large_table_runs_beside_the_ranks_with_the_same_resul
     after = fit(strategy="allreduce", callbacks=[replace(best)])
     assert calls[-1] == (True, kept_epoch)
     assert beside.verdict.later_metrics == pytest.approx(after.verdict.later_metrics, rel=1e-4)
+
+
+@pytest.mark.long
+def test_a_fit_goes_on_if_the_rows_of_an_early_backtest_cannot_be_read(monkeypatch, caplog):
+    def fail(*arguments):
+        raise TimeoutError("no rows")
+
+    monkeypatch.setattr(bags, "is_large_table", lambda info: True)
+    monkeypatch.setattr(backtest, "_read_sample", fail)
+    model = fit(epochs=1, backend="processes", strategy="allreduce")
+    assert not model.verdict.later_metrics
+    assert "was not tested on later rows: TimeoutError: no rows" in caplog.text
