@@ -139,6 +139,6 @@ def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selecti
     sampled = label.drop_null().to_pylist() if is_number(dtype) else []
     if pa.types.is_boolean(dtype) and len(spec.label_columns) == 1:
         batches = ()
-    elif pa.types.is_integer(dtype) or any(value % 1 > 0 for value in sampled):
+    elif pa.types.is_integer(dtype) or any(float(value) % 1 > 0 for value in sampled):
         batches = itertools.chain([sampled], batches)  # which may imply regression, whatever the other rows hold
     return infer_task(spec, dtype, batches, family, count_rows=count)

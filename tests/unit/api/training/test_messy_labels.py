@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import shutil
+from decimal import Decimal
 
 import numpy as np
 import pandas as pd
@@ -359,3 +360,9 @@ def test_missing_markers_are_no_tags(marker):
 def test_every_strategy_gets_the_label_rules():
     model = fit(make_table(["a", "b", "a", "?"] * 5), spec={"handle_invalid": "skip"}, strategy="gossip")
     assert model.classes == ("a", "b")
+
+
+def test_a_label_may_have_more_digits_than_decimal_arithmetic_keeps():
+    amounts = pa.array([Decimal(i * 10**30) for i in range(1, 121)], pa.decimal128(38, 2))
+    model = sparkdl.fit(pa.table({"x": range(120), "y": amounts}), "mlp", label="y", epochs=1)
+    assert not model.data.classes
