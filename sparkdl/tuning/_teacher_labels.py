@@ -15,6 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
 from sparkdl.tasks import OutputColumns
@@ -28,9 +29,11 @@ MIN_SHARE = 0.02  # of a row's weight, below which a class is not worth a copy o
 
 
 def open_rows(teacher: TrainedModel, data: Any) -> Frame:
-    """Return those of the teacher's columns that the data has, as a Spark DataFrame or an Arrow table."""
+    """Return the teacher's features and any of its other columns, as a Spark DataFrame or an Arrow table."""
     names = teacher.data.spec.required_columns
-    return open_source(data).select(teacher.data.spec, teacher.data, names=names).read_columns(names)
+    source = open_source(data).select(teacher.data.spec, teacher.data, names=names)
+    require_columns_exactly_once(teacher.data.scoring_spec.required_columns, source.column_names)
+    return source.read_columns(names)
 
 
 def lacks_labels(teacher: TrainedModel, data: Any) -> bool:

@@ -26,6 +26,7 @@ from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.names import list_unused, match_batch, select_sources
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
@@ -85,7 +86,10 @@ class LocalSource(Source):
     def read_for(self, infos: Sequence[DataInfo]) -> pa.Table:
         columns: dict[str, Any] = {}
         for info in reversed(infos):
-            table = self.select(info.evaluation_spec, info).read_columns(info.evaluation_spec.required_columns)
+            names = info.evaluation_spec.required_columns
+            source = self.select(info.evaluation_spec, info)
+            require_columns_exactly_once(names, source.column_names)
+            table = source.read_columns(names)
             columns |= zip(table.column_names, table.columns, strict=True)
         return pa.table(columns)
 

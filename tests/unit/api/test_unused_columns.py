@@ -9,6 +9,7 @@ import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
+from sparkdl.tuning import distill
 
 ROWS = {"x": [-2.0, -1.0, 1.0, 2.0] * 5, "y": ["low", "low", "high", "high"] * 5}
 CHOICES = [{"features": ["x"]}, {"exclude": "extra"}, {"exclude": "EXTRA"}]
@@ -52,3 +53,13 @@ def test_a_label_in_the_folder_names_is_read_without_any_column_of_the_files(tmp
     source = open_source(tmp_path).select(sparkdl.DataSpec(["x"], "y"))
     assert source.count_rows(["y"]) == 20
     assert list(source.iterate_distinct(["y"], 10)) == [["high"], ["low"]]
+
+
+def test_the_error_for_a_missing_column_suggests_an_unused_one():
+    rows = pd.DataFrame(ROWS).rename(columns={"x": "width"})
+    model = sparkdl.fit(rows, "mlp", label="y", epochs=1)
+    misspelled = pa.table(rows.rename(columns={"width": "widht"}))
+    with pytest.raises(DataError, match="Did you mean 'widht'"):
+        sparkdl.compare([model, model], misspelled)
+    with pytest.raises(DataError, match="Did you mean 'widht'"):
+        distill(model, misspelled.drop_columns("y"), "mlp")
