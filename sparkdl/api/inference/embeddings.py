@@ -36,8 +36,7 @@ def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFram
         from sparkdl.api.inference.spark import transform
 
         return transform(data, extractor)
-    rows = convert_prediction_input(data, scorer.data)
-    return extractor.predict_array(rows) if isinstance(rows, np.ndarray) else extractor.predict(rows)
+    return extractor.predict(convert_prediction_input(data, scorer.data))
 
 
 def create_extractor(scorer: Scorer, outputs: OutputColumns) -> Scorer:
@@ -55,10 +54,9 @@ def reconstruct(scorer: Scorer, data: Any) -> Any:
         return transform(data, scorer).select(f"{RESTORED}.*")
     rows = convert_prediction_input(data, scorer.data)
     if isinstance(rows, np.ndarray):
-        return scorer.predict_array(rows)
-    batches = rows.to_batches() if isinstance(rows, pa.Table) else rows
+        return scorer.predict(rows)
     schema = pa.schema(list(scorer.arrow_schema.field("prediction").type))
-    parts = (scored.field("prediction").flatten() for scored in scorer.score_batches(batches))
+    parts = (scored.field("prediction").flatten() for scored in scorer.score_batches(rows))
     table = pa.Table.from_batches([pa.record_batch(columns, schema=schema) for columns in parts], schema)
     result = convert_like(table, data)
     return result if result is table else result.set_axis(data.index)

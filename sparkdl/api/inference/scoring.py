@@ -223,13 +223,9 @@ class Scorer:
                 yield pa.concat_arrays(pending) if len(pending) > 1 else pending[0]
                 pending.clear()
 
-    def predict(self, table: pa.Table | Iterable[pa.RecordBatch]) -> Array:
+    def predict(self, rows: Iterable[pa.RecordBatch] | Array) -> Array:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
-        return self.apply_to_preprocessed_rows(self.predict_preprocessed, table)
-
-    def predict_array(self, x: Array) -> Array:
-        """Predict probabilities or regression values for a numeric array with one raw sample per row."""
-        return self.apply_to_preprocessed_rows(self.predict_preprocessed, x)
+        return self.apply_to_preprocessed_rows(self.predict_preprocessed, rows)
 
     def predict_preprocessed(self, x: Array) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed."""
@@ -246,7 +242,7 @@ class Scorer:
         return np.arange(y.shape[1]) < self.model.net.measure_outputs(x)[:, None]
 
     def apply_to_preprocessed_rows(
-        self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array
+        self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch] | Array
     ) -> Array:
         """Preprocess `rows` in chunks, apply `function` to each chunk of network inputs, and concatenate its outputs.
 
@@ -272,13 +268,10 @@ class Scorer:
     def _bind_decoder(self, rows: pa.RecordBatch, valid: Array) -> Decoder:
         return self._decoder.for_rows(rows.filter(pa.array(valid))) if self._decoder.reads_rows else self._decoder
 
-    def _apply_to_chunks(
-        self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch]
-    ) -> Iterator[Array]:
+    def _apply_to_chunks(self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch]) -> Iterator[Array]:
         """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
         chunk = None
-        batches = rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
-        for x, valid, _, _ in self._preprocess_in_chunks(batches):
+        for x, valid, _, _ in self._preprocess_in_chunks(rows):
             y = function(x)
             chunk = np.full((len(valid), *y.shape[1:]), np.nan, y.dtype)
             chunk[valid] = y
@@ -300,9 +293,10 @@ class Scorer:
             names = self.data.scoring_spec.required_columns
             if len(names) == 1 and list_vector_sizes(self.data) and x.ndim == 2:  # trained on one vector column
                 table = pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
-                return self.apply_to_preprocessed_rows(function, table)
+                return self.apply_to_preprocessed_rows(function, table.to_batches())
             if x.shape[1:] == (len(names),) and self._has_numeric_columns_only:
-                return self.apply_to_preprocessed_rows(function, pa.table(dict(zip(names, x.T, strict=True))))
+                table = pa.table(dict(zip(names, x.T, strict=True)))
+                return self.apply_to_preprocessed_rows(function, table.to_batches())
             raise DataError(
                 f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
                 "pyarrow Table or a dict."
