@@ -135,7 +135,10 @@ def materialize_shards(
 
 
 def select_splits(source: Source, valid: Any, spec: DataSpec, info: DataInfo | None, **fitted: Any) -> Source:
-    """Open the columns of `spec` for writing shards, with the validation rows. See `Source` for the arguments."""
+    """Return `source` restricted to the columns of `spec`, with the validation data `valid` attached.
+
+    The result is ready to be written to shards. See `Source` for the arguments.
+    """
     held_out = None if valid is None else open_source(valid)
     if held_out is not None and type(held_out) is not type(source):
         raise ConfigError("The training and validation data must both be on Spark, or neither. Convert one of them.")
@@ -146,7 +149,7 @@ def select_splits(source: Source, valid: Any, spec: DataSpec, info: DataInfo | N
 
 
 def broadcast(spark: Any, value: Any) -> Any:
-    """Call `broadcast_cached`, which local fits must not import."""
+    """Broadcast `value` with `broadcast_cached`, which is imported lazily so that local fits do not import Spark."""
     from sparkdl.backends.spark.broadcast import broadcast_cached
 
     return broadcast_cached(spark, value)

@@ -26,7 +26,10 @@ IMAGE_FORMATS = ("binaryfile", "image")
 
 
 def label_by_subfolder(args: argparse.Namespace) -> None:
-    """Set `args.may_be_folder`, and default `args.label` for Spark's image formats, in place."""
+    """Set `args.may_be_folder` to whether `--data` may be a folder with one subfolder per class.
+
+    For Spark's image formats, also set the default of `args.label`. `args` is modified in place.
+    """
     may_select_table = args.option and args.label  # as pathGlobFilter does
     is_folder = args.data and (os.path.isdir(args.data) or is_remote(args.data))
     args.may_be_folder = bool(is_folder and not args.format and not may_select_table)

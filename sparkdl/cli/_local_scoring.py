@@ -62,7 +62,10 @@ def _open_progress(job: ScoringJob, output: str, scorer: Scorer) -> Progress | N
 
 
 def _number_copies(scorer: Scorer, parts: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Number duplicate rows in the column `COPY`, so that duplicates in different chunks get different samples."""
+    """Yield the batches with an added column `COPY`, which counts the earlier rows that have the same features.
+
+    A language model uses this count to sample different answers for duplicate prompts in different batches.
+    """
     counts = Counter[str]()
     for part in parts:
         copies = []
@@ -92,7 +95,7 @@ def _score_batches(scorer: Scorer, batches: Iterable[pa.RecordBatch]) -> Results
 def _continue_scoring(
     scorer: Scorer, read_parts: Callable[[], Iterator[pa.RecordBatch]], rows: int, progress: Progress
 ) -> Results:
-    """Yield each chunk with its predictions, which an interrupted job may have stored."""
+    """Yield each chunk with its predictions, reusing those that an interrupted job has stored and storing new ones."""
     positions, stored = _read_predictions(progress)
     if positions:
         rows = sum(part.num_rows for part in read_parts() if not positions.keys() >= {*_hash_rows(scorer, part)})
@@ -115,7 +118,7 @@ def _continue_scoring(
 
 
 def _hash_rows(scorer: Scorer, part: pa.RecordBatch) -> list[bytes]:
-    """Hash the features of each row, and the state of the image files that they name."""
+    """Return a hash of each row's features, including the size and modification time of any image files they name."""
     keys = []
     for row in _select_features(scorer, part).to_pylist():
         digest = hashlib.sha256(repr(row).encode())

@@ -88,9 +88,10 @@ def pin_job(
     *,
     in_place: bool = False,
 ) -> Iterator[Pins]:
-    """Pin the output and the input paths `sources`, for a block that reads and writes them, and report its conflicts.
+    """Context manager that records the state of a scoring job's inputs and output, to detect concurrent changes.
 
-    `table` is the output as a table, if it is one, and `options` are those of the reader.
+    It yields the recorded state as `Pins`, and reports a conflicting change as ConflictError. `table` is the output as
+    a table, if it is one. `sources` are the input paths, and `options` are the reader options.
     """
     pins = Pins()
     if output.overwrite and table is not None:
@@ -117,7 +118,10 @@ def pin_job(
 
 
 def _can_list(path: str) -> bool:
-    """Return whether this process may list a path. A client of Spark Connect need not have the server's credentials."""
+    """Return whether this process can list the files at `path`.
+
+    This is false for a remote path under Spark Connect, because the client may lack the server's credentials.
+    """
     if not is_remote(path) or (spark := get_active_session()) is None:
         return True
     from sparkdl.spark.jobs import is_connect_session
@@ -154,7 +158,10 @@ def select_output_columns(columns: Sequence[str], inputs: Sequence[str], output:
 def write_single_file(
     write_folder: Callable[[str], None], files: Files, path: str, pinned: Mapping[str, FileInfo] | None = None
 ) -> None:
-    """Write to a temporary folder, then move its only part file to `path`, which must still be as it was pinned."""
+    """Write to a temporary folder, then move its only part file to `path`.
+
+    `pinned` is the state of `path` that was recorded earlier. The move fails if `path` has changed since then.
+    """
     draft = make_temporary_path(path)
     try:
         write_folder(draft)

@@ -110,7 +110,7 @@ def write_predictions(
 def _try_writing(
     empty: DataFrame, names: Sequence[str], output: PredictionOutputOptions, table: TableOutput | None
 ) -> None:
-    """Raise the errors about column types, options and permissions that the writer would raise after the scoring."""
+    """Check the column types, options and permissions with an empty DataFrame, to raise errors before scoring."""
     if table is not None:
         table.check(empty.select(*map(quote_column, names)), output.partition_by)
     elif output.format in FILES:
@@ -175,7 +175,10 @@ def _write_files(scored: DataFrame, names: Sequence[str], output: PredictionOutp
 
 
 def _write_new_folder(write: Callable[[str], None], files: Files, path: str) -> None:
-    """Write without a draft. If the input has changed, remove the result, unless another job's files are among it."""
+    """Write directly to the new folder `path`, without a temporary folder.
+
+    On ConflictError, delete the folder and re-raise. The folder is kept if it also holds another job's files.
+    """
     try:
         write(path)
     except ConflictError:

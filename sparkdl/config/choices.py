@@ -80,7 +80,10 @@ def describe_pretrained(
     max_new_tokens: int = 0,
     prompt_format: Literal["text", "chat"] | None = None,
 ) -> None:
-    """Declare a pretrained model's keys under [model] by this signature. They are passed to Text, Image or Chat."""
+    """Placeholder whose signature declares the [model] keys of a pretrained model.
+
+    The values are passed to the column kind `Text`, `Image` or `Chat`.
+    """
 
 
 @dataclass(frozen=True)

@@ -180,7 +180,11 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
 
 
 def _allow_stored_name(table: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Accept an unknown `model.name` if a stored model may have been fine-tuned from a deleted folder of that name."""
+    """Return the configuration `table` with an unknown `model.name` marked as a pretrained model's name.
+
+    This applies only if the configuration has a registry or `model.weights`, because the stored model may have been
+    fine-tuned from a folder of that name that has since been deleted.
+    """
     model = table.get("model")
     model = model if isinstance(model, Mapping) else {"name": model}
     name = model.get("name")

@@ -9,7 +9,7 @@ from sparkdl.defaults.versions import VersionTable
 
 
 class BalanceRules(NamedTuple):
-    """The limits for token balancing: minimum training rows and minimum rows per update."""
+    """The minimum numbers of training rows and of rows per update at which minibatches are balanced by token count."""
 
     least_rows: float = math.inf
     least_batch: int = 64

@@ -13,7 +13,7 @@ from sparkdl.train import Training
 
 
 class NegativeRules(NamedTuple):
-    """Whether a contrastive loss without `group_size` takes its negatives from the global batch."""
+    """Default rule for whether a contrastive loss without `group_size` takes its negatives from the global batch."""
 
     are_shared: bool = False
 

@@ -57,7 +57,9 @@ class Regularization(NamedTuple):
         total_decay: The product of the rate, the weight decay and the number of updates (Wang and Aitchison,
             arXiv:2405.13698). Small data therefore gets a stronger decay.
         full_rate_rows: Below this many rows, the learning rate scales with the square root of the row count.
-        error_ratio: See `UndoOverfitting`. Below 1, calibrated probabilities count more than a little accuracy.
+        error_ratio: The last epoch is kept if its error rate is at most this factor times that of the epoch that
+            `UndoOverfitting` would restore. A value below 1 favors calibrated probabilities over a small gain in
+            accuracy.
         min_weight_decay: Lower limit of the weight decay. It takes precedence over `max_weight_decay`.
     """
 
@@ -79,7 +81,8 @@ class NetworkDefaults(NamedTuple):
         tables: The regularization for tabular data, whose embeddings memorize noise quickly.
         momentum: Muon's momentum.
         iterations: Muon's Newton-Schulz iterations.
-        fan_in: A matrix that AdamW updates gets a lower rate in proportion to its inputs beyond this number.
+        fan_in: If a matrix that AdamW updates has more inputs than this, its learning rate is scaled by fan_in /
+            inputs.
         plain_depth: Without normalization, the updates of all layers compound, so the rate falls in proportion to the
             hidden matrices beyond this number.
         embedding_lr: Learning rate of embedding tables.

@@ -16,13 +16,15 @@ class ReadingOptions(NamedTuple):
         adapts_encodings: Whether bins adapt to the values, times get a trend, and rare categories count as unseen.
         embeds_identifiers: Whether integers that are named like identifiers are categories.
         checks_grouped_split: Whether a split by `data.key` must leave groups on both sides.
-        max_irregular_classes: Most classes of numeric labels that do not count from 0 or 1.
+        max_irregular_classes: Maximum number of classes for numeric labels that are not numbered from 0 or 1.
         normalizes_images: Whether images are decoded with their orientation and transparency.
-        checks_labels: Whether missing-value markers are no classes, and mostly unique labels are rejected.
+        checks_labels: Whether missing-value markers are excluded from the classes, and mostly unique labels are
+            rejected.
         stratifies_split: Whether rare classes and duplicates are moved between the sides of the validation split.
         summarizes_labels: Whether the hyperparameters, metrics and initial bias follow from the label frequencies.
         transforms_targets: Whether targets with heavy tails are scaled robustly.
-        embeds_rare_codes: Whether a number that is also read as a category keeps its rare values if it has few.
+        embeds_rare_codes: Whether a numeric column that is also embedded as a category keeps its rare values in the
+            vocabulary, provided that it has few of them.
         counts_distinct_ids: Whether sparse updates are chosen from the distinct ids of a batch instead of its rows.
         reduces_jpegs: Whether a JPEG file with at least twice the needed resolution is decoded at a reduced size.
         hashes_sources: Whether the split of images follows from their files instead of the resized pixels.

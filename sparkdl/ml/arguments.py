@@ -236,7 +236,10 @@ def _choose_network(
 
 
 def _infer_network(source: Source, spec: DataSpec, initial_model: Any) -> tuple[DataSpec, str]:
-    """Return the spec with inferred options, and the default network's name. An initial model keeps its options."""
+    """Return the spec with inferred options, and the name of the default network.
+
+    If `initial_model` is given, the inferred options are not applied, so that the model keeps its preprocessing.
+    """
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     given = Selection(spec.features).keep_to_version(spec if model is None else model.data.spec)
     given = given.add_options(spec.to_dict())

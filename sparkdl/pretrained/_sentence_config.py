@@ -44,7 +44,7 @@ VECTOR_VALUES = {"module_input_name": "sentence_embedding", "module_output_name"
 
 
 def has_pooling(source: ModelSource) -> bool:
-    """Return whether the model is one of sentence-transformers that pools its tokens into an embedding."""
+    """Return whether the model is a sentence-transformers model with a Pooling module."""
     return any(kind == "Pooling" for kind, _ in _list_modules({MODULES: source.read_json(MODULES) or ()}))
 
 

@@ -108,7 +108,7 @@ def build_legacy_definition(source: ModelSource, options: Options) -> str:
 
 
 def add_prefix_space(definition: str) -> str:
-    """Return the content of a byte-level tokenizer.json that reads a space before the first word."""
+    """Return the text of a byte-level tokenizer.json with `add_prefix_space` enabled."""
     tokenizer = _parse_definition(definition)
     if hasattr(tokenizer.pre_tokenizer, "add_prefix_space"):
         tokenizer.pre_tokenizer.add_prefix_space = True
@@ -215,7 +215,7 @@ def _replace_deberta_stages(tokenizer: Any, options: Options, normalizer: Option
 
 
 def _read_character_map(normalizer: Options | None) -> Any:
-    """Return SentencePiece's stage of the normalizer in a tokenizer.json, or None if there is none."""
+    """Return SentencePiece's `Precompiled` normalizer from the normalizer section of a tokenizer.json, or None."""
     stages = normalizer.get("normalizers", [normalizer]) if normalizer else []
     maps = [base64.b64decode(stage["precompiled_charsmap"]) for stage in stages if stage["type"] == "Precompiled"]
     return import_optional_module("tokenizers").normalizers.Precompiled(maps[0]) if maps else None

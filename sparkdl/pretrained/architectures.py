@@ -41,7 +41,7 @@ Network = tuple[Any, list[TensorMapping]]  # a layer, and the tensors of its par
 
 
 class Layout(NamedTuple):
-    """The head of transformers' classifier: its pooling, and the names of its modules.
+    """The structure of a transformers classification head: its pooling, and the names of its modules.
 
     Attributes:
         pooling: The pooling of the encoder.
@@ -50,8 +50,9 @@ class Layout(NamedTuple):
         activation: The activation after `hidden`.
         has_bias: Whether `hidden` has a bias.
         norm: The LayerNorm without bias after the activation, if any.
-        is_in_encoder: Whether the encoder's prefix comes before the name `hidden`.
-        serves_taggers: Whether a tagger has the same modules, instead of only the output layer "classifier".
+        is_in_encoder: Whether the `hidden` module is stored under the encoder's name prefix, as BERT's pooler is.
+        serves_taggers: Whether the token classification head has the same modules. Otherwise it has only the output
+            layer "classifier".
         is_probed: Whether a new output layer for few classes starts from a linear probe, instead of small weights.
     """
 
@@ -70,7 +71,8 @@ class Architecture(NamedTuple):
     """A supported family of Hugging Face models, such as BERT.
 
     Attributes:
-        model_class: The class of transformers that an export without a classifier's head names.
+        model_class: The transformers class named in config.json when the model is exported without a classification
+            head.
         prefix: The start of the names of the encoder's tensors, in a checkpoint that also has a head.
         modality: "text", "image", or "chat" for a language model.
         build: Maps config.json to the network and its tensors. Raises ValueError for an unsupported setting.
@@ -79,8 +81,9 @@ class Architecture(NamedTuple):
         classifier: Maps config.json to the layout of the head. Language models have none.
         processor: The class of the tokenizer or the image processor, if the model's files name none.
         settings: A regular expression of the keys in config.json that `build` applies or checks, or that have no
-            effect. Any other key that suggests arithmetic must be switched off; see `registry.check_config`.
-        is_strict: Whether that rule applies. It does not where programs rely on a release that ignored such keys.
+            effect. Any other key that may change the computation must be disabled; see `registry.check_config`.
+        is_strict: Whether such unknown keys are rejected. It is false for families whose unknown keys an earlier
+            release ignored.
         unused: A regular expression of further tensors that only pretraining uses.
         rename: Maps a tensor's name in another checkpoint format to the name that `build` uses.
         adapt_tensors: Fits config.json and the tensors to an image size, in place.
@@ -117,7 +120,7 @@ def require_supported_options(config: Config, **supported: Any) -> None:
 
 
 def read_activation(config: Config, key: str, default: str) -> str:
-    """Return the `activation` of a transformer for the value of `key`. Raise ValueError for an unknown one."""
+    """Return sparkdl's name for the activation function under `key` in config.json. Raise ValueError if unsupported."""
     if (name := config.get(key) or default) not in ACTIVATIONS:
         raise InvalidValueError(
             f"{key} must be one of {', '.join(ACTIVATIONS)}; got {name!r} in config.json. Choose another model"
@@ -126,7 +129,10 @@ def read_activation(config: Config, key: str, default: str) -> str:
 
 
 def read_rotation(config: Config, default_base: float = 10_000) -> dict[str, Any]:
-    """Return the options of rotary position embeddings, which may have Llama 3's scaling but no other."""
+    """Return the layer arguments for the rotary position embeddings (RoPE) in config.json.
+
+    Llama 3's RoPE scaling is supported. Raise ValueError for any other scaling.
+    """
     rotary = {**config, **(config.get("rope_parameters") or {}), **(config.get("rope_scaling") or {})}
     is_scaled = rotary.get("rope_type") == "llama3"
     require_supported_options(rotary, partial_rotary_factor=1, type="default")
@@ -138,9 +144,10 @@ def read_rotation(config: Config, default_base: float = 10_000) -> dict[str, Any
 def read_local_attention(
     config: Config, is_global: Sequence[bool], window: int, global_base: float, local_base: float
 ) -> dict[str, Any]:
-    """Return the windows and the rotary bases of a model whose blocks alternate between global and local attention.
+    """Return each block's attention window and RoPE base, for a model that alternates global and local attention.
 
-    `layer_types` and `rope_parameters` in config.json replace the other arguments, which older files imply.
+    `layer_types` and `rope_parameters` in config.json take precedence. The other arguments are the fallback values for
+    older files that lack these keys.
     """
     kinds = config.get("layer_types") or [GLOBAL if each else LOCAL for each in is_global]
     bases = {}

@@ -36,7 +36,7 @@ class ChatFormat(SharedDefinition):
         template: The Jinja template, which is rendered in Jinja's sandbox.
         special_tokens: The template's variables, such as `bos_token`.
         stops: IDs of the tokens that end an answer.
-        is_verbatim: Whether a prompt that has the template's markup is text like any other.
+        is_verbatim: Whether a prompt that already contains the template's markup is treated as ordinary text.
         is_legacy: Whether chats are encoded as in sparkdl 0.7.0, which marked the answers in the text of a whole chat.
     """
 
@@ -52,10 +52,11 @@ class ChatFormat(SharedDefinition):
         return self._encode(self._write_prompt(messages))
 
     def encode_example(self, messages: Sequence[Message]) -> Array:
-        """Return the input of `TextDecoder`, in which each answer and the token that ends it are marked.
+        """Encode a chat as a training input of `TextDecoder`: token ids plus 1, negated for the tokens to learn.
 
-        The last answer continues the prompt of `encode_prompt`, and the messages after it are left out. Each answer
-        starts a new token, as it does in generation.
+        The tokens to learn are those of each answer and its stop token. The last answer continues the prompt of
+        `encode_prompt`, and the messages after it are left out. Each answer starts a new token, as it does in
+        generation.
         """
         ids = list[int]()
         text = ""
@@ -67,7 +68,10 @@ class ChatFormat(SharedDefinition):
         return np.array(ids, np.int32)
 
     def check_example(self, messages: Sequence[Message]) -> None:
-        """Raise DataError unless the loss covers only answers, of which the last continues its prompt in generation."""
+        """Raise DataError if the chat template cannot turn `messages` into a correct training example.
+
+        The loss must cover only answers, and the prompt before the last answer must be the same as in generation.
+        """
         last = _find_answers(messages)[-1]
         if not last or self.is_legacy:
             return
@@ -172,9 +176,10 @@ class ChatFormat(SharedDefinition):
         return min(ends)
 
     def _encode_after(self, context: str, text: str) -> list[int]:
-        """Return the tokens of a text that follows `context`. Some tokenizers put a space before a text on its own.
+        """Tokenize `text` as the continuation of `context`, and return only the token ids of `text`.
 
-        A text that would merge with the last token of its context starts a new token.
+        Tokenizing `text` alone could differ, because some tokenizers prepend a space. If `text` would merge with the
+        last token of `context`, it starts a new token instead.
         """
         for before in (context, "\n"):
             known = self._encode(before)
@@ -231,7 +236,10 @@ def _refuse_chat(reason: str) -> NoReturn:
 
 
 def _check_sandbox() -> None:
-    """Raise MissingDependencyError if a template can escape from this Jinja's sandbox. --py-files checks no bounds."""
+    """Raise MissingDependencyError if the installed Jinja is too old to have a safe sandbox.
+
+    The check runs at run time, because a package shipped with --py-files does not enforce its version requirements.
+    """
     if tuple(map(int, re.findall(r"\d+", jinja2.__version__)[:3])) < MIN_JINJA:
         raise MissingDependencyError(
             f"Chat templates require Jinja {'.'.join(map(str, MIN_JINJA))} or newer, whose sandbox is safe, but "

@@ -1,4 +1,4 @@
-"""The files with which transformers generates as an exported language model does."""
+"""The configuration files of an exported language model, which make transformers generate the same text as sparkdl."""
 
 from __future__ import annotations
 

@@ -148,7 +148,10 @@ class Encoder:
 
     @cached_property
     def _network(self) -> tuple[nn.Layer, dict[str, Any]]:
-        """The network to run and its weights as a nested dict. int8 weights of version 1 need BatchNorm folded."""
+        """The network to run, and its weights as a nested dict.
+
+        For an image encoder with int8 weights of format version 1, BatchNorm is folded into the preceding layers.
+        """
         tree = dict[str, Any]()
         for name, value in self._require_weights().items():
             node, (*path, leaf) = tree, name.split("/")

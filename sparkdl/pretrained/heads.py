@@ -70,9 +70,10 @@ def map_hidden_layer(layout: Layout) -> list[TensorMapping]:
 
 
 def read_output_layer(config: Config, head: str, tensors: dict[str, Array]) -> OutputLayer | None:
-    """Return the checkpoint's output layer, or None if the checkpoint's head is not `head`.
+    """Return the checkpoint's output layer, or None if the checkpoint has no task head of the type `head`.
 
-    In that case, a missing hidden layer is initialized in `tensors`, in place.
+    In that case, if the new head needs a hidden layer that `tensors` lacks, initial weights for that layer are added to
+    `tensors` in place.
     """
     if (layout := get_layout(config, head)) is None:
         return None

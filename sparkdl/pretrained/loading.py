@@ -106,7 +106,10 @@ def read_model_config(name: str, revision: str = "") -> dict[str, Any]:
 
 
 def read_architecture(name: str, revision: str = "") -> Architecture:
-    """Return the family of a model. The Hub is asked once per process, and never for a stored model."""
+    """Return the `Architecture` of a pretrained model, from its config.json.
+
+    Each Hub lookup is cached per process. A `PretrainedName` that has its `model_type` needs no lookup.
+    """
     if isinstance(name, PretrainedName) and name.model_type:
         return FAMILIES[name.model_type]
     read = read_model_config if os.path.isdir(name) else _read_cached_config
@@ -200,7 +203,10 @@ def _load_language_model(
 
 
 def _warn_of_unused_tensors(source: ModelSource, config: dict[str, Any], names: Iterable[str]) -> None:
-    """Report the tensors that are left over. A declared head is either used, or reported by `warn_of_dropped_head`."""
+    """Warn about the checkpoint tensors in `names` that the architecture does not use.
+
+    The tensors of a classification head are not reported here, because `warn_of_dropped_head` reports an unused head.
+    """
     family = get_family(config)
     head = r"(pre_)?classifier\." if heads.find_head(config) else ""
     expected = "|".join(filter(None, [BUFFERS, PRETRAINING_LAYERS * (family.modality != "chat"), family.unused, head]))

@@ -29,7 +29,10 @@ GENERATOR = re.compile("CausalLM|LMHead|ConditionalGeneration")
 
 
 def _build_encoder(build_decoder: Callable[[Config], Network], config: Config) -> Network:
-    """Build the blocks of a language model as a `TextEncoder`, whose tensors lack the prefix "model."."""
+    """Build a language model without its output layer, as a `TextEncoder`. Return it with its tensor mappings.
+
+    The mapped tensor names lack the prefix "model.".
+    """
     decoder, mappings = build_decoder(config)
     options = {field.name: getattr(decoder, field.name) for field in fields(TransformerOptions)}
     options |= {"pooling": "mean", "causal": not config.get("use_bidirectional_attention")}
@@ -39,7 +42,7 @@ def _build_encoder(build_decoder: Callable[[Config], Network], config: Config) -
 
 
 def _derive_encoder(family: Architecture) -> Architecture:
-    """Return the family of the embedding models that have a language model's blocks."""
+    """Return the `Architecture` of the embedding models that are built on the language model architecture `family`."""
     return family._replace(
         model_type=family.model_type + ENCODER_SUFFIX,
         model_class=family.encoder_class or family.model_class.replace("ForCausalLM", "Model"),

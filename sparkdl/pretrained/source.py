@@ -36,9 +36,9 @@ FLOAT_TYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 
 
 class ModelSource:
-    """Reads a model's files on demand. All downloads come from the same commit.
+    """Reads a pretrained model's files on demand. All downloads come from the same commit.
 
-    The files that the folder of a PEFT adapter lacks are those of its base model.
+    For a PEFT adapter, a file that its folder lacks is read from the base model.
 
     Args:
         name: A local folder, a folder on a store, or else a model name on the Hub.
@@ -90,12 +90,15 @@ class ModelSource:
 
     @cached_property
     def _adapter(self) -> dict[str, Any]:
-        """The configuration of the model's adapter, which is empty without one."""
+        """The content of the model's PEFT adapter configuration, or {} if the model is not an adapter."""
         return dict(self.read_json(ADAPTER_CONFIG) or {})
 
     @cached_property
     def _base(self) -> ModelSource | None:
-        """The source of an adapter's base model, or None without an adapter or with base weights in its folder."""
+        """The `ModelSource` of a PEFT adapter's base model.
+
+        It is None if the model is not an adapter, or if the adapter's folder also holds the base weights.
+        """
         if not self._adapter or (self._has(CONFIG) and (self._has(WEIGHTS) or self._has(f"{WEIGHTS}.index.json"))):
             return None
         name = self._adapter.get("base_model_name_or_path") or ""
@@ -161,7 +164,8 @@ class ModelSource:
     def read_weights(self, *, folder: str = "") -> dict[str, Array]:
         """Read all floating-point tensors as float32, from one safetensors file or from several shards.
 
-        `folder` starts the file's path: a subfolder of the model, such as "2_Dense/", or "adapter_".
+        `folder` is a prefix of the file name: a subfolder such as "2_Dense/", or "adapter_" for a PEFT adapter's
+        weights.
         """
         if (data := self.read(folder + WEIGHTS)) is not None:
             return self._parse_weights(folder + WEIGHTS, data)

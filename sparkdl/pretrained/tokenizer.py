@@ -157,7 +157,9 @@ class Tokenizer(SharedDefinition):
         return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
 
     def split_words(self, value: str | Sequence[str | None]) -> TokenizedWords:
-        """Tokenize a list of words, which are joined by spaces. A text is read as the list of its `find_words`.
+        """Tokenize a list of words, joined by spaces. Return the token IDs and each word's first token and offsets.
+
+        A string is first split into words with `find_words`.
 
         :meta private:
         """
@@ -189,7 +191,7 @@ class Tokenizer(SharedDefinition):
         return TokenizedWords(value, np.array(encoding.ids) + 1, 1 + bounds[:-1][is_word], offsets[is_word])
 
     def spell(self, ids: Sequence[int]) -> str:
-        """Return the text of token IDs, with the special tokens.
+        """Decode token IDs to text, keeping the special tokens.
 
         :meta private:
         """
@@ -205,7 +207,10 @@ class Tokenizer(SharedDefinition):
 
 
 def find_words(text: str) -> Array:
-    """Return the offsets (W, 2) of a text's words. Each punctuation mark, emoji and `UNSPACED` letter is one."""
+    """Return the start and end offsets (W, 2) of the W words in a text.
+
+    Each punctuation mark, emoji and letter of a script without spaces, such as Chinese, counts as one word.
+    """
     words = _build_word_splitter().pre_tokenize_str(text)
     return np.array([offsets for _, offsets in words], np.intp).reshape(-1, 2)
 

@@ -250,11 +250,17 @@ class Task(TaskLifecycle, ABC):
         return 0 if self.copies_features else len(columns)
 
     def find_mask_shape(self, spec: DataSpec, features: Shape, label: Shape) -> Shape | None:
-        """Return the (H, W) of the masks, given the shapes of the columns' values, or None for other labels."""
+        """Return the (H, W) of the segmentation masks, or None if the labels are not masks.
+
+        `features` and `label` are the shapes of one row's feature and label.
+        """
         return None
 
     def adopt_mask_loss(self, loss: GraphLoss, spec: DataSpec, *, gives_probabilities: bool) -> Loss:
-        """Adapt a PyTorch loss of whole masks to this task. Raise ConfigError if the loss does not suit the task."""
+        """Adapt an imported PyTorch loss that takes whole segmentation masks, such as a Dice loss, to this task.
+
+        Raise ConfigError if the loss does not suit the task.
+        """
         return loss
 
     def name_prompts(self, data: DataInfo) -> dict[str, str]:

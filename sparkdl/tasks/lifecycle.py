@@ -28,7 +28,7 @@ SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "mean": "--mean", "fu
 
 
 class TrainingRows(NamedTuple):
-    """Marks training rows, from which a report shows example inputs without evaluating the model on them."""
+    """Wrapper that marks rows as training data, so that a report shows examples of them but computes no metrics."""
 
     rows: Any
 
@@ -78,7 +78,11 @@ class Outcome(NamedTuple):
 
 
 class StoredClasses(NamedTuple):
-    """How to score stored per-position classes: the metric, a prediction's shape if fixed, and the class values."""
+    """Describes how to evaluate stored predictions that hold one class per pixel or word.
+
+    `metric` is the metric to compute, `shape` is the shape of one prediction or () if it varies, and `values` are the
+    stored values that stand for the classes.
+    """
 
     metric: Metric
     shape: Shape
@@ -96,7 +100,8 @@ class TaskLifecycle:
         searchable_keys: The dotted configuration keys of the task's own section that a search may vary.
         listed_loss: The name of the loss that an inferred configuration lists, so that users can add its options.
         has_tags: Whether the label may be a list of tags.
-        reads_histories: Whether a prediction needs the earlier rows of its group, and is not aligned with the input.
+        reads_histories: Whether a prediction needs the earlier rows of its series or user, so that output rows do not
+            correspond to input rows.
         score_options: The options of `score_frame`, with their defaults.
         request_params: The inference parameters of a served model, with their defaults.
         result_column: The column that every result of `score_frame` has.
@@ -104,7 +109,7 @@ class TaskLifecycle:
         measures_baseline: Whether the task's own metrics measure its baseline, if any, instead of `predict_baseline`.
         baseline_name: What messages call the baseline.
         corrupts_rows: Whether training adds noise, so that the metrics of an epoch do not describe predictions.
-        contrast_metric: If set, versions are also compared by this metric on rows with shuffled columns.
+        contrast_metric: If set, model versions are also compared by this metric on rows with shuffled columns.
         memory_advice: What to change if a network of fixed sizes does not fit in memory.
     """
 
@@ -348,7 +353,10 @@ class TaskLifecycle:
         return []
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
-        """Return a training job's test rows, or None if it has none, and the rows for its report."""
+        """Return (test rows, report rows) for a training job. The test rows are None if the job has no test set.
+
+        By default, the report uses the test rows, or else the training rows wrapped in `TrainingRows`.
+        """
         return test, TrainingRows(train) if test is None else test
 
     # Retraining
@@ -374,7 +382,10 @@ class TaskLifecycle:
         return partition
 
     def describe_view(self, data: DataInfo) -> object:
-        """Return the settings that fix which part of an input is predicted. Comparable versions have equal ones."""
+        """Return the settings that determine which region of an input is predicted, such as an image's crop, or None.
+
+        Two model versions can be compared only if these settings are equal.
+        """
         return None
 
     def describe_stored_classes(self, data: DataInfo) -> StoredClasses | None:

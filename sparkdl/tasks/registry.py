@@ -238,7 +238,7 @@ def lacks_label(spec: DataSpec) -> bool:
 
 
 def declares_values(spec: DataSpec) -> bool:
-    """Return whether `spec` declares that the label holds real values."""
+    """Return whether `spec` declares that the labels are numeric targets instead of classes."""
     return spec.target == "values"
 
 
@@ -258,7 +258,7 @@ def takes_values(loss: object) -> bool:
 
 
 def takes_logits(loss: Loss) -> bool:
-    """Return whether the predictions of a loss, built-in or not, are probabilities."""
+    """Return whether a built-in or custom loss takes logits, so that the model's predictions are probabilities."""
     return loss.from_logits
 
 

@@ -29,7 +29,10 @@ MIN_SHARE = 0.02  # of a row's weight, below which a class is not worth a copy o
 
 
 def open_rows(teacher: TrainedModel, data: Any) -> Frame:
-    """Return the teacher's features and any of its other columns, as a Spark DataFrame or an Arrow table."""
+    """Read the columns that the teacher model needs from `data`, as a Spark DataFrame or an Arrow table.
+
+    The features are required. The teacher's other columns, such as its label, are included if `data` has them.
+    """
     names = teacher.data.spec.required_columns
     source = open_source(data).select(teacher.data.spec, teacher.data, names=names)
     require_columns_exactly_once(teacher.data.scoring_spec.required_columns, source.column_names)

@@ -314,7 +314,11 @@ def run_search(
 def _choose_shared_inference(
     request: FitRequest, tune: TuneConfig, start: StartingPoint, saved: Mapping[str, Any]
 ) -> Inference:
-    """Choose what all trials infer from the data. The `saved` settings of a journal keep its columns and its split."""
+    """Return the `Inference` options, which say what is inferred from the data, for all trials of a search.
+
+    `saved` holds the settings in the journal of a resumed search, which keeps its column encodings and validation
+    split.
+    """
     inference = choose_inference(request)
     if saved:
         inference = inference._replace(**{name: saved.get(key, False) for key, name in INFERENCE_KEYS.items()})

@@ -45,12 +45,12 @@ def describe_arrays(
     reads_tokens: bool,
     profiles: Mapping[str, ColumnProfile],
 ) -> DataSpec:
-    """Return the spec with the shape, the decoding and the padding that a single feature column needs.
+    """Return `spec` with the input shape, image decoding and padding inferred for its single feature column.
 
     `known` describes the training data of a stored model, and `network` is a name in the model zoo. `reads_tokens` is
-    true if a sequence network has its own vocabulary and takes token ids unchanged. Otherwise a vocabulary is learned
-    for tokens and words, and each number of any other flat list is one time step. The column is sampled if `profiles`
-    lacks its profile.
+    true if a sequence network has its own vocabulary and takes token ids unchanged. Otherwise the network gets a
+    learned vocabulary for tokens and words, and reads any other flat list as one number per time step. The column is
+    sampled if `profiles` has no entry for it.
     """
     fields = source.get_fields(spec.features)
     if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
@@ -94,7 +94,10 @@ def describe_arrays(
 
 
 def _learn_vocabulary(spec: DataSpec, kind: Categories) -> DataSpec:
-    """Declare the only feature as `kind`, with a learned vocabulary. Rare tokens train the embedding of unseen ones."""
+    """Return `spec` with its only feature set to the column kind `kind`, whose vocabulary is learned from the data.
+
+    By default, rare tokens share the out-of-vocabulary embedding, so that this embedding is trained too.
+    """
     return fill_identifier_defaults(replace(spec, columns={spec.features[0]: kind}))
 
 
@@ -114,7 +117,10 @@ def _describe_steps(
 
 
 def _measure_lengths(spec: DataSpec, source: Source, column: ColumnProfile) -> tuple[int, int]:
-    """Return a column's minimum and maximum list length. Warn of an outlier, or raise DataError above the limit."""
+    """Return the minimum and maximum length of the lists in a column.
+
+    If the longest list is an outlier, log a warning, or raise DataError if it also exceeds `MAX_LIST_LENGTH`.
+    """
     shortest, longest = source.measure_lengths(spec, column.name)
     usual = column.lists.usual if column.lists else longest
     if longest > max(LONG_ROW_RATIO * usual, SHORT_LIST):

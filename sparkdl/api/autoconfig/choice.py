@@ -32,10 +32,11 @@ class EntryDefaults(NamedTuple):
         recognizes_pixels: Whether an array with the shape of an image selects a CNN.
         follows_shape: Whether a `data.shape` with three axes selects a CNN.
         max_table_width: Maximum length of a flat array that is read as tabular columns.
-        scaling_keeps_array: Whether a flat array of that length stays one array if the user has set its scaling.
+        scaling_keeps_array: Whether a flat array of up to `max_table_width` values is read as one array, instead of as
+            tabular columns, if the user has set its scaling.
         finds_words: Whether long vectors that are as sparse as hashed word counts get the kind "sparse_vector".
-        scales_any_array: Whether an array feature gets the default scaling and split with any network, and not only
-            with "mlp". It is then standardized even if the user has set a scaling key.
+        scales_any_array: Whether an array feature gets the default scaling and validation split with any network, and
+            not only with "mlp". The array is then standardized even if the user has set a scaling option.
         splits_arrays: Whether an array feature gets a default validation split.
     """
 
@@ -151,7 +152,7 @@ def choose(
 
 
 def _select_declared(features: Kinds) -> Kinds:
-    """Select the feature kinds that must be declared, because a fit cannot derive them from the column type."""
+    """Return the features whose column kind must be stated in the spec, because the column type does not imply it."""
     return {name: kind for name, kind in features.items() if kind.keys() & {"length", "encoder", "size"}}
 
 

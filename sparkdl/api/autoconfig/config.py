@@ -28,7 +28,7 @@ class InferredConfig:
         skipped: Reason for leaving out each remaining column.
         regression: Whether the label is a regression target.
         multilabel: Whether the label is a list of tags or several 0/1 columns.
-        ambiguous: Numeric features that may be codes.
+        ambiguous: Numeric features that may be categorical codes, such as postal codes.
         network: The default network for the features.
         task: The name of the task, if the loss does not imply it.
         options: Further arguments of `DataSpec`.
@@ -69,7 +69,7 @@ class InferredConfig:
         return {"features": list(self.features), **task, **self.options}
 
     def format_overrides(self, *, is_folder: bool) -> str:
-        """Return a line of output that names the settings which choose or refuse each inferred reading."""
+        """Return a line for the user that lists the settings which override the inferred configuration."""
         kinds = {kind["kind"] for kind in self.features.values()}
         settings = ["task", "features", "exclude", "the network", "data.columns (kinds)"]
         if kinds & {"number", "category", "time"}:

@@ -54,10 +54,11 @@ INFERRED = RuleSource("inferred from the rows", __name__)
 def infer_column_kinds(
     spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]
 ) -> DataSpec:
-    """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent.
+    """Return `spec` with column kinds inferred from sampled values, where a column's type alone would mislead.
 
-    With `inference.marks_ambiguous`, each column whose kind is a guess is added to `DataSpec.ambiguous`, as are
-    `possible_codes`.
+    For example, a float column of ids becomes categorical. This applies to a new tabular network. If
+    `inference.marks_ambiguous` is true, the columns with a guessed kind and the columns in `possible_codes` are added
+    to `DataSpec.ambiguous`.
     """
     if spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none":
         return spec

@@ -192,7 +192,10 @@ def _find_main_input(
 
 
 def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> dict[str, str]:
-    """Map a unique key column beside variable-length lists to the reason for skipping it. A key can only leak."""
+    """Return {name: reason for skipping} if the only column beside the variable-length lists is a unique row key.
+
+    Otherwise return {}. A row key is useless as a feature, and may leak the label.
+    """
     lists = [column.name for column in columns if column.lists and column.lists.varies and column.lists.depth == 1]
     others = [column for column in columns if column.name not in lists]
     if not lists or len(others) != 1 or not given.reads_contents or given.network == OWN_NETWORK or given.has_columns:
@@ -211,7 +214,10 @@ def _names_rows(column: ColumnProfile, given: Selection) -> bool:
 
 
 def _find_sequences(columns: Sequence[ColumnProfile], network: str) -> str | None:
-    """Return the one column of lists or sentences, or else the only column. Raise ConfigError otherwise."""
+    """Return the name of the column that a sequence network reads. Raise ConfigError unless exactly one qualifies.
+
+    List columns are preferred, then text columns, then other strings. A table's only column always qualifies.
+    """
     lists = [c.name for c in columns if c.lists and c.name not in TOKENIZER_OUTPUTS]
     texts = [column.name for column in columns if column.kind == "text"]
     strings = [column.name for column in columns if is_text(column.type)]
@@ -260,10 +266,11 @@ def is_pair_model(config: Mapping[str, Any]) -> bool:
 
 
 def order_texts(columns: Sequence[ColumnProfile], written: Sequence[str], given: Selection) -> Sequence[ColumnProfile]:
-    """Order the columns of a text pair as in the checkpoint, else as in the file, else by role (query first).
+    """Return `columns` sorted so that the texts of a pair reach the model in the right order.
 
-    JSON readers sort the columns by name, so `written` gives the column order of the file. The roles decide only if
-    that order is lost and the model treats the two texts differently.
+    The order of a resumed checkpoint is preferred, then `written`, the column order in the file. JSON readers lose that
+    order by sorting the names. If neither order is known and the model treats the two texts differently, a column that
+    is named like a query comes first.
     """
     names = [column.name for column in columns if is_text(column.type)]
     reads_texts = given.modality == "text" or "text" in getattr(given.unlabeled_task, "feature_kinds", ())

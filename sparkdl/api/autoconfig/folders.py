@@ -41,5 +41,5 @@ def open_folder(
 
 
 def select_split(data: Any, path: str | None) -> Any:
-    """Return `path`, a split of the folder in `data`, with any reader options of `data`."""
+    """Return the dataset for the split folder `path`, keeping any reader options of `data`. None stays None."""
     return replace(data, path=path) if path and isinstance(data, DataFiles) else path

@@ -77,7 +77,10 @@ def infer_network(source: Source, data: DataConfig, given: Selection) -> Inferre
 def _review_lists(
     columns: Sequence[ColumnProfile], read_rows: Callable[[Sequence[str]], pa.Table], spec: DataSpec, given: Selection
 ) -> list[ColumnProfile]:
-    """Check whether integer lists are ids or amounts, unless the user's network or settings decide that."""
+    """Return the column profiles, with ambiguous integer lists reclassified as token ids or as numeric values.
+
+    The profiles are unchanged if the user's network or settings already determine how the lists are read.
+    """
     is_declared = given.declares_array or (given.has_columns and len(columns) == 1)
     if given.trusts_guesses or not given.reads_contents or is_declared or given.network not in (None, DEFAULT, "mlp"):
         return list(columns)
@@ -97,7 +100,10 @@ def _report(config: InferredConfig) -> InferredConfig:
 
 
 def _list_candidates(empty: pa.Table, spec: DataSpec, given: Selection, defaults: EntryDefaults) -> list[str]:
-    """Return the names of the candidate features, spelled as the user spells them. `empty` has all columns."""
+    """Return the names of the candidate features, spelled as the user wrote them.
+
+    `empty` is a table without rows that has the schema of the data.
+    """
     require_columns_exactly_once(spec.label_columns, match_batch(empty, spec.label_columns).column_names)
     listed = [*given.features, *given.exclude]
     # A list of columns may include the label, in another letter case.
@@ -127,7 +133,10 @@ def _list_leaves(name: str, dtype: pa.DataType, ignored: Collection[str]) -> lis
 
 
 def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selection) -> Task:
-    """Infer the task from the distinct labels of all rows, which may be sorted by label, unless the sample decides."""
+    """Infer the task, such as classification or regression, from the label column.
+
+    The data may be sorted by label, so the distinct labels of all rows are read unless `sample` is conclusive.
+    """
     label = sample[spec.label_columns[0]]
     dtype = get_logical_type(label.type)
     if is_list(dtype):

@@ -60,7 +60,10 @@ def _choose_list_kind(column: ColumnProfile, lists: ListProfile, given: Selectio
 
 
 def explain_unusable(column: ColumnProfile, kind: dict[str, Any] | None, task: Task | None) -> str | None:
-    """Return why a column cannot be a feature, or None if it can. `task` is the named unlabeled task, if any."""
+    """Return why a column cannot be a feature, or None if it can.
+
+    `task` is the unsupervised task that the user has requested, if any.
+    """
     if kind is not None and task is not None and kind["kind"] not in (*task.feature_kinds, "other"):
         return f"the task {task.name} takes only the kinds {', '.join(task.feature_kinds)}"
     if kind is not None:

@@ -78,7 +78,7 @@ def detect_task(
 
 
 def read_labelled_sample(source: Source, spec: DataSpec, features: Sequence[str], given: Selection) -> pa.Table:
-    """Sample the features and the labels. If the labels may tag single words, also sample any ids of sentences."""
+    """Return a sample of the features and labels, including sentence id columns if the rows may be tagged words."""
     names = [*features, *spec.label_columns]
     sample = source.read_sample(names)
     sentences = [name for name in list_sentence_names(source.column_names) if name not in names]
@@ -89,7 +89,10 @@ def read_labelled_sample(source: Source, spec: DataSpec, features: Sequence[str]
 
 
 def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
-    """Return the columns by which a one-word-per-line file may be read as sentences, or None to read it as a table."""
+    """Return a `TagRequest`, which lets the reader group a file with one word per line into sentences.
+
+    Return None if the user's settings rule out tagging, so that the file is read as an ordinary table.
+    """
     if len(given.features) > 1 or given.has_row_labels or not _may_tag(spec, given):
         return None
     return TagRequest(next(iter(given.features), None), spec.label_name, TAGGING in (given.task, given.resumed_task))
@@ -98,7 +101,10 @@ def request_tags(spec: DataSpec, given: Selection) -> TagRequest | None:
 def add_detected_task(
     source: Source, spec: DataSpec, loss: Any, network: str | None, plan: CheckpointPlan | None
 ) -> DataSpec:
-    """Add the task that the short form of `fit` would detect to a spec with one explicit feature."""
+    """Return `spec` with the task that its labels imply, such as tagging, or unchanged if none is detected.
+
+    This gives an explicit spec with one feature the same task detection as `fit(data, label=...)`.
+    """
     given = Selection(spec.features, network=network).keep_to_version(spec)
     is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
     # The outputs of the user's own network decide its task.
@@ -130,7 +136,10 @@ def _read_texts_and_labels(source: Source, spec: DataSpec, given: Selection) -> 
 
 
 def _holds_multi_hot(labels: pa.ChunkedArray, name: str, given: Selection) -> bool:
-    """Return whether the labels of a pretrained model are multi-hot lists. For other networks, only warn of them."""
+    """Return whether the labels are multi-hot lists and the network is pretrained.
+
+    For multi-hot labels with any other network, log a warning and return False.
+    """
     width = measure_multi_hot(labels.drop_null().to_pylist())
     is_multi_hot = width > (2 if is_text(labels.type) else 1)  # "[0, 1]" may list two tags
     if is_multi_hot and not given.modality:
@@ -171,10 +180,11 @@ def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], give
 def _find_tagged_lists(
     sample: pa.Table, label: str, names: Sequence[str], given: Selection, is_expected: bool
 ) -> str | None:
-    """Return the list column that has one label per item, or None. A column of words is preferred.
+    """Return the name of the list column that has one label per list item, or None. A column of words is preferred.
 
-    Unless `is_expected` is true, numeric label lists of one length count as regression targets. Label lists without
-    repeats, and fixed attributes of the items, count as multi-label targets.
+    `is_expected` is true if the task is known to be tagging. Otherwise None is also returned for numeric label lists of
+    equal length that look like regression targets, and for labels that look like multi-label targets: lists without
+    repeated values, or fixed attributes of the items.
     """
     labels = decode_arrow_encodings(sample[label].combine_chunks())
     if not (len(labels) and is_list(labels.type)):
@@ -205,13 +215,16 @@ def _find_tagged_lists(
 
 
 def _holds_items(name: str, lists: pa.Array) -> bool:
-    """Return whether lists hold names or ids, and not measurements."""
+    """Return whether the lists hold strings or integer ids, as opposed to numeric measurements."""
     element = lists.type.value_type
     return is_text(element) or (fits_int64(element) and not profile_lists(name, lists)[1].is_signal)
 
 
 class LabelChoice(NamedTuple):
-    """A spec with its label's task, the loss for one pixel or step, and the task's default network, if any."""
+    """The result of `resolve_label`: the spec with its task, the loss, and the task's default network, if any.
+
+    For segmentation and tagging, the loss applies to one pixel or one sequence step.
+    """
 
     spec: DataSpec
     loss: Any
@@ -255,7 +268,10 @@ def resolve_label(source: Source, spec: DataSpec, loss: Any, net: Any) -> LabelC
 
 
 def resolve_mask_loss(spec: DataSpec, loss: Any) -> Any:
-    """Convert the loss of a segmentation to a loss per pixel, for a network that is not a PyTorch module."""
+    """Return a per-pixel version of `loss` if the labels are segmentation masks, or else `loss` unchanged.
+
+    This is used for networks that are not PyTorch modules.
+    """
     return resolve_position_loss(spec, loss) if spec.has_masks else loss
 
 

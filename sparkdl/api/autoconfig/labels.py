@@ -36,10 +36,10 @@ def infer_task(
     *,
     count_rows: Callable[[], int] | None = None,
 ) -> Task:
-    """Infer the task from the first label column's type and from batches of distinct labels.
+    """Infer the task from the type of the first label column and from batches of distinct labels.
 
-    `family` is the task that the user has named, if any. If `count_rows` is given, strings that only resemble prices or
-    tags stay classes, provided that there are enough rows per class.
+    `family` is the task that the user has requested, if any. `count_rows` returns the number of rows. If it is given,
+    string labels that resemble prices or tag lists are still read as classes when there are enough rows per class.
     """
     if family == MULTILABEL.name:
         return MULTILABEL

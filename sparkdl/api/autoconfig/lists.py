@@ -48,7 +48,11 @@ class ListProfile(NamedTuple):
 
 
 def profile_lists(name: str, lists: pa.Array) -> tuple[Literal["array", "recording", "tokens"], ListProfile]:
-    """Classify lists of numbers or strings as "array", "recording" or "tokens". Return that name and their profile."""
+    """Classify a list column, and return the classification and the column's `ListProfile`.
+
+    The classification is "tokens" for strings or ids, "recording" for numeric series of varying length, and "array" for
+    other numeric lists.
+    """
     lists = lists.drop_null()
     lengths = pc.list_value_length(lists).to_numpy()
     depth, element = unnest(lists.type)

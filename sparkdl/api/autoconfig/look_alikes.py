@@ -1,7 +1,7 @@
-"""Checks for ambiguous columns, such as padded amounts that resemble token ids.
+"""Checks for ambiguous columns, such as zero-padded numeric values that resemble token ids.
 
-If the evidence fits both interpretations, the simpler one wins: amounts, classes or a set of tags. A warning then names
-the setting that selects the other interpretation.
+If the evidence fits both interpretations, the simpler one is chosen: numeric values, classes or a set of tags. A
+warning then names the setting that selects the other interpretation.
 """
 
 from __future__ import annotations
@@ -56,9 +56,10 @@ ROUND_PRICE = re.compile(r"[059]$")
 def review_integer_lists(
     column: ColumnProfile, read_rows: Callable[[], Sequence[pa.ChunkedArray]], is_alone: bool
 ) -> ColumnProfile:
-    """Decide whether ambiguous integer lists are token ids or amounts, and return the updated column profile.
+    """Decide whether ambiguous integer lists are token ids or numeric values, and return the updated column profile.
 
-    `read_rows` returns a sample of the list column, followed by the label columns.
+    `read_rows` returns a sample of the list column, followed by the label columns. `is_alone` is true if the column is
+    the only candidate feature.
     """
     lists = column.lists
     if lists is None or lists.depth > 1 or not lists.is_discrete or is_text(column.type.value_type):
@@ -170,7 +171,7 @@ def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
 
 
 def are_numbered_tags(items: Rows, numbers: Rows) -> bool:
-    """Return whether integer lists of one length tag the items, as opposed to amounts such as their ratings."""
+    """Return whether the equal-length integer lists `numbers` are class ids of `items`, and not values like ratings."""
     rows = dict.fromkeys(zip(map(tuple, items), map(tuple, numbers), strict=True))
     are_few = len({*chain(*numbers)}) <= MAX_NUMBERED_TAGS
     return have_word_order(items) or (are_few and _is_lookup(rows, MIN_RECURRENCES))

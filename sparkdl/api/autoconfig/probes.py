@@ -1,4 +1,4 @@
-"""Linear probes that test whether the integers in a list predict the label better as ids or as amounts."""
+"""Linear probes that test whether the integers in a list predict the label better as ids or as numeric values."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ END_VALUES = 16  # of each end of a list, which the probe of amounts reads by po
 
 
 def probe_readings(rows: Sequence[Sequence[int]], labels: Sequence[pa.ChunkedArray]) -> tuple[float, float, int]:
-    """Return the labels' R² with the lists read as ids, the R² with the lists read as amounts, and the rows used.
+    """Fit two linear probes that predict the labels from integer lists, read as token ids and as numeric values.
 
-    Both values are cross-validated, and count only the gain over a probe on the list lengths.
+    Return (R² as ids, R² as numeric values, number of rows used). Each R² is cross-validated, and counts only the gain
+    over a probe that sees just the list lengths.
     """
     # A copy of a row would give its label away.
     kept = list({tuple(row): i for i, row in enumerate(rows) if row}.values())

@@ -151,7 +151,7 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
 
 
 def sample_and_profile(source: Source, name: str) -> ColumnProfile:
-    """Profile one column from a few rows, or from up to SAMPLE_BYTES of rows if a few are not enough."""
+    """Return the `ColumnProfile` of one column, from a few rows or, if needed, a sample of up to SAMPLE_BYTES."""
     sample = source.read_sample([name], FEW_ROWS)[name]
     column = profile_column(name, sample, source.rows)
     count = min(SAMPLE_ROWS, FEW_ROWS * SAMPLE_BYTES // max(sample.nbytes, 1))
@@ -207,7 +207,7 @@ def _profile_vectors(name: str, vectors: pa.Array, rows: Any) -> ColumnProfile:
 
 
 def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
-    """Return the median and the standard deviation of flattened images if `has_rare_pixels`, or else None."""
+    """Return (median, standard deviation) if the arrays are flattened images with nearly constant pixels, else None."""
     arrays = arrays.drop_null()
     (size,) = _measure_first_value(arrays) or (0,)
     lengths, rows, indices, values = unpack_vectors(arrays[: MAX_VALUES // max(size, 1)])
@@ -219,7 +219,7 @@ def _measure_pixels(arrays: pa.Array) -> tuple[float, float] | None:
 
 
 def measure_word_vectors(vectors: pa.Array) -> int:
-    """Return the size of vectors that are long and sparse, like hashed word counts, or 0 for other vectors."""
+    """Return the vector size if the vectors are long and sparse, like hashed word counts, or else 0."""
     lengths, _, _, stored = unpack_vectors(vectors)
     size = int(lengths.max(initial=0))
     return size if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum() else 0

@@ -39,11 +39,13 @@ class Selection(NamedTuple):
         reads_contents: Whether inference may inspect the values in lists. Older runs used only the column types.
         modality: The input of a pretrained network: "text", "image" or "chat". Empty for other networks.
         tagged: The column whose words or steps the label tags, if any.
-        reads_label_lists: Whether a module, the loss, `data.tags` or a checkpoint fixes the meaning of label lists.
-        trusts_guesses: Whether the checks in `look_alikes` are skipped, as in runs of release 0.7.0.
+        reads_label_lists: Whether the meaning of list-valued labels is already determined by a PyTorch module, the
+            loss, `data.tags` or a checkpoint.
+        trusts_guesses: Whether the checks for ambiguous columns in `look_alikes` are skipped, as in release 0.7.0.
         has_row_labels: Whether the user has named the task "classification", so that each label string is one class.
         resumed_features: The features of the checkpoint to resume, in their order.
-        resumed_task: The task of that checkpoint if it names one, or else "classification" if it has the default loss.
+        resumed_task: The task stored in the checkpoint to resume. If none is stored and the checkpoint has the default
+            loss, it is "classification".
     """
 
     features: Sequence[str] = ()
@@ -77,7 +79,10 @@ class Selection(NamedTuple):
         )
 
     def keep_to(self, checkpoint: Mapping[str, Any]) -> Selection:
-        """Return a copy that infers as the release did that wrote a checkpoint, given the checkpoint's settings."""
+        """Return a copy that follows the inference rules of the release that wrote a checkpoint.
+
+        `checkpoint` holds the settings stored in the checkpoint.
+        """
         revision = get_revision(checkpoint)
         features = checkpoint.get("data.features") if revision < 2 else None
         has_classes = "loss" in checkpoint and checkpoint["loss"] is None
@@ -91,7 +96,7 @@ class Selection(NamedTuple):
         )
 
     def keep_to_version(self, spec: DataSpec) -> Selection:
-        """Return a copy that infers as `spec.defaults_version` prescribes."""
+        """Return a copy that follows the inference rules of the defaults version in `spec.defaults_version`."""
         reads_contents = self.reads_contents and may_read_contents(spec)
         trusts_guesses = self.trusts_guesses or may_trust_guesses(spec)
         return self._replace(reads_contents=reads_contents, trusts_guesses=trusts_guesses)

@@ -71,8 +71,8 @@ class Call(NamedTuple):
         hints: Column hints from the sampled rows.
         decisions: The inferred settings, with their sources.
         choices: Lines that report the inferred settings to the user.
-        keeps_recipe: Whether the deep network recipe still applies if `weights` or an optimizer key such as `lr` is
-            given. In the long form of `fit`, either argument selects plain training.
+        keeps_recipe: Whether the default hyperparameters for deep networks still apply if `weights` or an optimizer
+            option such as `lr` is given. If `fit` gets an explicit spec, either argument selects plain training.
         valid: The validation set, which may be a split of the folder in `data`.
         test: The test split of the folder in `data`, if any.
     """

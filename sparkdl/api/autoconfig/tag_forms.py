@@ -54,7 +54,10 @@ def find_annotated_text(sample: pa.Table, label: str, names: Sequence[str]) -> s
 
 
 def decode_lists(sample: pa.Table, label: str, names: Sequence[str], is_told: bool) -> pa.Table | None:
-    """Parse the label and the string columns into lists, or return None if the labels cannot be word tags."""
+    """Return a table with the string columns parsed into lists of words and the label parsed into lists of tags.
+
+    Return None if the labels cannot be word tags. `is_told` is true if the user has set the task "tagging".
+    """
     tags = [read_tags(each) for each in sample[label].to_pylist()]
     tags = [row if isinstance(row, list) else [] for row in tags]
     if not any(len(row) > 1 for row in tags) or not all(isinstance(tag, str | int) for row in tags for tag in row):

@@ -106,9 +106,10 @@ def _collect_tags(source: Source, spec: DataSpec, loss: Loss | None) -> DataSpec
 
 
 def _add_tags(spec: DataSpec, values: set[Any], is_written: bool) -> DataSpec:
-    """Return the spec with the tags in distinct label strings if `is_written`, or else with the distinct list items.
+    """Return `spec` with `tags` set to the classes of a multi-label target, collected from `values`.
 
-    Binary labels such as "0" and "1" leave it unchanged.
+    If `is_written` is true, `values` are distinct label strings that each list several tags. Otherwise they are the
+    tags themselves. Binary labels such as "0" and "1" leave the spec unchanged.
     """
     if is_written:
         if BINARY_LABELS.issuperset(label.strip().lower() for label in values.difference(spec.missing)):

@@ -45,7 +45,7 @@ class Network(NamedTuple):
 
     Attributes:
         net: The layers, which start at the imported weights.
-        graph: A graph with the inputs and the outputs of `net`.
+        graph: An operator graph with the same inputs and outputs as `net`.
         sample: The outputs (N, ...) for a few random rows.
         ends_in_sigmoid: Whether a sigmoid computes the outputs.
         module: A copy of the PyTorch module, without its weights.
@@ -59,9 +59,10 @@ class Network(NamedTuple):
 
 
 def describe_features(spec: DataSpec, example: Any, guesses: Mapping[str, Argument]) -> tuple[DataSpec, list[Column]]:
-    """Return the spec with its image options, and the features as in `example`, the spec, or else `guesses`.
+    """Determine the shape and type of each feature. Return the spec with its image options, and the feature columns.
 
-    Any other feature is a number. A wrong shape cannot change a prediction, because scoring checks each row's shape.
+    Shapes and types come from the rows in `example`. Without `example`, they come from the spec or else from `guesses`,
+    and default to a single number. A wrong guess cannot change a prediction, because scoring checks each row's shape.
     """
     if spec.standardize or spec.numbers or any(isinstance(kind, Number) for kind in spec.columns.values()):
         raise ConfigError(
@@ -100,7 +101,7 @@ def _assume_column(name: str, spec: DataSpec, guess: Argument) -> Column:
 
 
 def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph) -> DataInfo:
-    """Return the description of features that are the inputs of `graph`."""
+    """Build the `DataInfo`, including the preprocessing, for feature columns that are the inputs of `graph`."""
     spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
     spec = _declare_inputs(spec, features, graph, spec.dtype)
     if spec.columns:

@@ -35,7 +35,10 @@ def read_onnx_file(path: str) -> Any:
 def import_onnx_model(
     proto: Any, spec: DataSpec, example: Any, output: str | int | None
 ) -> tuple[Network, DataSpec, list[Column]]:
-    """Return the network, the spec and the features. Raise ValueError if the model cannot be imported."""
+    """Import an ONNX `ModelProto`, and return the network, the completed spec and the feature columns.
+
+    Raise ValueError if the model cannot be imported.
+    """
     if output is not None:
         keep_output(proto, output)
     declared = list_inputs(proto)
@@ -70,7 +73,10 @@ def import_onnx_model(
 
 
 def _bind_inputs(spec: DataSpec, declared: Mapping[str, Shape]) -> dict[str, tuple[str, ...]]:
-    """Return the columns of each input, in the order of the features. They are empty if only their sizes can tell."""
+    """Map each input of an ONNX model to its feature columns, matching by name or else by position.
+
+    If the names do not match and the numbers of inputs and features differ, each input maps to an empty tuple.
+    """
     owners = {column: name for name, columns in spec.arguments.items() for column in columns}
     names = [owners.get(column, column) for column in spec.features]
     groups = {name: spec.arguments.get(name, (name,)) for name in names}

@@ -26,7 +26,9 @@ OUTPUT_REMEDY = "Select one by its name or its index, as in output=0"
 def describe_outputs(
     network: Network, info: DataInfo, classes: Sequence[Label], from_logits: bool | None
 ) -> tuple[Layer, Loss, DataInfo]:
-    """Return the layers, the loss and the data description that predict `classes`, or else the plain outputs.
+    """Return the network, the loss and the `DataInfo` for an imported model that predicts `classes`.
+
+    If `classes` is empty, the model predicts the network's raw outputs.
 
     Raises:
         ConfigError: If the outputs do not suit the classes.
@@ -80,7 +82,10 @@ def _has_probabilities(network: Network, axis: int, from_logits: bool | None) ->
 
 
 def _build_log_loss(shape: Shape, has_tags: bool, are_probabilities: bool) -> GraphLoss:
-    """Build the cross-entropy of probabilities (K,), or for two classes of one score (1,) or channel (1, H, W)."""
+    """Build a cross-entropy loss for an imported classifier whose output has `shape`.
+
+    The output is either K probabilities (K,), or a binary classifier's single score (1,) or mask channel (1, H, W).
+    """
     has_index = shape[0] > 1 and not has_tags
     steps = [Step("p", "clamp", ("%z", 0.0, 1.0)) if are_probabilities else Step("p", "sigmoid", ("%z",))]
     if has_index:

@@ -113,7 +113,11 @@ def _may_be_sentence(x: Any) -> bool:
 
 
 def _list_values(x: Any, info: DataInfo) -> Any:
-    """Wrap one text, chat or Pillow image in a list, encode Pillow images, and split text pairs into two columns."""
+    """Convert the shorthand inputs of `predict` to a list or a table of rows. Other inputs are returned unchanged.
+
+    A single text, chat or Pillow image is wrapped in a list, Pillow images are encoded as PNG, and text pairs are split
+    into two columns.
+    """
     kinds = [info.spec.columns.get(name) for name in info.spec.features]
     first = x[0] if isinstance(x, list | tuple) and x else None
     if len(kinds) == 2 and all(isinstance(kind, Text) for kind in kinds) and (is_pair(x) or is_pair(first)):

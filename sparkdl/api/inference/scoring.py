@@ -52,7 +52,11 @@ UNSEEN_WARNING_SHARE = 0.01
 
 
 class _Chunk(NamedTuple):
-    """The network inputs x of the valid rows, the validity mask over `rows`, and whether the chunk ends its batch."""
+    """A chunk of a record batch that is scored at once.
+
+    `x` holds the network inputs of the valid rows, and `valid` is a boolean mask over `rows`. `ends_batch` is true for
+    the last chunk of a batch.
+    """
 
     x: Array
     valid: Array

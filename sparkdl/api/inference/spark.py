@@ -63,8 +63,8 @@ def transform(
 ) -> DataFrame:
     """Add a model's prediction columns to a Spark DataFrame.
 
-    `renamed` maps the column names used in training to their names in `df`. Without `split`, the rows keep their
-    partitions. Without `vectors`, arrays take the place of Spark ML's vectors.
+    `renamed` maps the column names used in training to their names in `df`. If `split` is false, the rows are not
+    repartitioned. If `vectors` is false, the outputs are arrays instead of Spark ML vectors.
     """
     require_running_session(df.sparkSession)
     current = {name: (renamed or {}).get(name, name) for name in scorer.data.scoring_spec.required_columns}
@@ -116,7 +116,10 @@ def transform(
 
 
 def suggest_int8(df: DataFrame, columns: Sequence[str], networks: Sequence[tuple[Layer, Shape]], remedy: str) -> None:
-    """Log the estimated speedup of int8 once, if scoring the `columns` of `df` with the float `networks` is slow."""
+    """Log a one-time hint with the estimated speedup of int8 quantization, if scoring `df` is expected to be slow.
+
+    `networks` lists each float network with its input shape, and `remedy` tells the user how to enable int8.
+    """
     if not (log.isEnabledFor(logging.INFO) and has_int8_kernel("float32")):
         return
     madds = sum(net.estimate_cost(shape).madds for net, shape in networks)

@@ -77,7 +77,7 @@ def _describe_label(info: DataInfo, row: pa.RecordBatch, y: Array) -> str:
 
 
 def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> list[dict[str, Any]]:
-    """Return thumbnails, texts or lines for the stored features x (N, ...), or [] for numbers and vectors."""
+    """Return a thumbnail, text or line plot of each row's feature for a report, or [] for scalars and vectors."""
     info = scorer.data
     if isinstance(info.scoring_spec.columns.get(name), Image):  # x may hold only embeddings
         sources = map(load_image_value, values.to_pylist())

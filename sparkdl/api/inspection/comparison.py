@@ -189,7 +189,10 @@ def _compute_metrics(metric_set: MetricSet, sums: Array) -> dict[str, float]:
 
 
 def _subtract(metric_set: MetricSet, buckets: Array) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each metric's entry of `Comparison.differences`, from the sums (2, B, size) of a model and the first."""
+    """Yield (metric name, entry of `Comparison.differences`) for a model compared with the reference model.
+
+    `buckets` (2, B, size) holds the metric sums of the model and of the reference on B random groups of rows.
+    """
 
     def compute_vector(_: int, sums: Array) -> Array | None:
         return np.array([*_compute_metrics(metric_set, sums).values()]) if sums[1] else None

@@ -63,7 +63,7 @@ def sum_over_data_shards(
 ) -> tuple[Array, int]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
 
-    The reducer receives the rows in a pseudo-random order, in which copies follow each other. It returns at most
+    The reducer receives the rows in a pseudo-random order, in which duplicate rows are adjacent. It returns at most
     `max_size` sums.
 
     Returns:

@@ -18,11 +18,12 @@ MetricFunction = Callable[[int, Array], Any]  # (model index, accumulated sums) 
 
 
 def draw_differences(buckets: Array, partitions: Sequence[Array], compute_metric: MetricFunction) -> Array:
-    """Draw resampled values of the first model's metric minus the second's.
+    """Return resampled values of the first model's metric minus the second's, for a confidence interval.
 
     `buckets` (M, B, size) holds the metric sums of M models on B random groups of rows, and `partitions` holds the sums
-    (M, size) of each partition. Rows of one partition are not independent, and few partitions give a noisy estimate, so
-    the wider of the two distributions is returned. If `partitions` is empty, the metric may be a vector.
+    (M, size) of each partition. One distribution is a bootstrap over the buckets, which ignores the dependence of rows
+    within a partition. The other is a jackknife over the partitions, which is noisy if they are few. The wider of the
+    two is returned. If `partitions` is empty, the metric may be a vector.
     """
     by_rows = _resample_buckets(buckets, compute_metric)
     by_partitions = _leave_partitions_out(partitions, compute_metric)

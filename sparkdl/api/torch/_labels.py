@@ -22,7 +22,11 @@ log = logging.getLogger(__name__)
 def follow_label_names(
     data: Any, spec: DataSpec, loss: Loss | None, names: tuple[str, ...]
 ) -> tuple[DataSpec, tuple[str, ...] | None]:
-    """Return the spec and the classes, using the module's label `names` as tags or classes if they cover all labels."""
+    """Order the labels as in a transformers module's `label2id`, whose keys are `names`. Return (spec, classes).
+
+    For a multi-label target, `names` become the spec's tags. Otherwise they are returned as the classes. If the data
+    has a label outside `names`, log a warning and return the unchanged spec and None.
+    """
     if spec.tags or not may_follow_module(spec):
         return spec, None
     tagged = resolve_multilabel_target(data, spec, loss)[0]

@@ -1,4 +1,4 @@
-"""Giving an imported loss the task that it trains, so that a classifier has its probabilities and its metrics."""
+"""Inference of the task of an imported PyTorch loss, so that a classifier gets probabilities and class metrics."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RAW_OUTPUTS = (
 
 
 def needs_probabilities(spec: DataSpec, labels: Sequence[Column], metrics: Sequence[Any]) -> bool:
-    """Return whether a fit has string labels, tags or a metric of classes, none of which work with raw outputs."""
+    """Return whether a fit needs class probabilities: it has string labels, tags or a classification metric."""
     has_names = any(label.element == "string" for label in labels)
     has_tags = bool(spec.tags) or spec.task_name == MULTILABEL.name
     return has_names or has_tags or any(metric.target == "classes" for metric in metrics)
@@ -42,7 +42,11 @@ def needs_probabilities(spec: DataSpec, labels: Sequence[Column], metrics: Seque
 def keep_function_task(
     function: Any, loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: Any, is_declared: bool
 ) -> Loss:
-    """Apply `_keep_task` to the conversion of the user's loss. The standard losses of PyTorch imply their own task."""
+    """Return `loss`, the imported form of the user's `function`, marked as a classification loss if it is one.
+
+    PyTorch's standard losses already imply their task, and are returned unchanged unless the labels are masks. See
+    `_keep_task` for the arguments.
+    """
     from sparkdl.nn.torch.losses import to_standard_loss
 
     ignored = getattr(function, "ignore_index", None)
@@ -55,7 +59,7 @@ def keep_function_task(
 def describe_step_loss(
     loss: GraphLoss, spec: DataSpec, labels: Sequence[Column], imported: Any, step: Any, settings: Any
 ) -> Loss:
-    """Give the loss of a `TrainingStep` its task.
+    """Return the loss imported from a Lightning `training_step`, marked as a classification loss if it is one.
 
     Raises:
         ConfigError: If the step does not allow what the `FitSettings` or the spec ask for.
@@ -77,15 +81,16 @@ def describe_step_loss(
 
 
 def _keep_task(loss: Loss, spec: DataSpec, labels: Sequence[Column], imported: Any, is_declared: bool | None) -> Loss:
-    """Make a loss predict probabilities if it takes classes, labels of 0 and 1, or masks.
+    """Return `loss` set up to predict probabilities if its targets are classes, binary labels or masks.
 
     Args:
-        loss: The conversion of the user's function, or the loss that a module computes itself.
-        spec: The columns.
+        loss: The imported form of the user's loss function, or the loss that a module computes itself.
+        spec: The feature and label columns of the fit.
         labels: The label columns.
         imported: The `ImportedModule`.
-        is_declared: Whether the user has asked for probabilities. If None, the loss decides. If False, a loss of
-            labels of 0 and 1 only causes a warning, because a program may apply its own sigmoid to the predictions.
+        is_declared: Whether the user has asked for probabilities. If None, this is inferred from the loss. If False, a
+            loss for binary labels only causes a warning, because the user's program may apply its own sigmoid to the
+            predictions.
 
     Raises:
         ConfigError: If the labels are masks, and the loss does not take masks.

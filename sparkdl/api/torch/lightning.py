@@ -1,4 +1,4 @@
-"""The optimizer and the scheduler of a `LightningModule`, and the warning of what a fit does not use."""
+"""Import of a `LightningModule`'s optimizer and scheduler, and the warning about its parts that a fit ignores."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ METRIC_NAMES = {"acc": "accuracy", "iou": "mean_iou", "miou": "mean_iou", "jacca
 
 
 def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -> tuple[FitSettings, list[str]]:
-    """Fill in what `configure_optimizers` returns, and warn once about the parts that an `ImportedModule` leaves out.
+    """Add the optimizer and scheduler from a `LightningModule`'s `configure_optimizers` to the fit's settings.
+
+    Warn once about the hooks and other parts of the module that the fit ignores.
 
     Returns:
         The settings, and patterns of the parameters that the module's optimizer leaves out.
@@ -54,7 +56,10 @@ def follow_lightning(imported: Any, settings: FitSettings, strategy: Strategy) -
 
 
 def _configure(module: Any, *length: int) -> tuple[Any, list[dict[str, Any]]]:
-    """Return the optimizer and the options of each scheduler, for a fit of some epochs and updates per epoch."""
+    """Call `configure_optimizers`, and return the optimizer and a dict of options for each scheduler.
+
+    `length` optionally gives the number of epochs and of updates per epoch that the module's trainer reports.
+    """
     from sparkdl.nn.torch.isolation import isolate
     from sparkdl.nn.torch.lightning.trainer import create_view
 
@@ -103,7 +108,10 @@ def _follow_optimizer(
 
 
 def _override(optimizer: Any, keys: dict[str, Any]) -> Any:
-    """Apply the user's keys. With several groups, `lr` is the largest rate, and the other keys apply to each group."""
+    """Return `optimizer` with the user's overrides in `keys`, such as {"lr": 0.01}, applied.
+
+    With several parameter groups, `lr` sets the largest learning rate, and the other keys apply to each group.
+    """
     if isinstance(optimizer, GroupedOptimizer):
         groups = tuple(replace(g, rule=apply_overrides("optimizer", g.rule, keys)) for g in optimizer.groups)
         return GroupedOptimizer(keys.get("lr", optimizer.lr), groups)
@@ -138,7 +146,7 @@ def _defer_scheduler(module: Any, base_lr: float, unused: list[str]) -> Schedule
 
 
 def _find_monitored_metric(schedule: GroupPlateau, fit_spec: FitSpec) -> GroupPlateau:
-    """Replace a name that the module logs, such as "val/acc", with the fit's name for that metric."""
+    """Return `schedule` with its monitored name, such as "val/acc", mapped to the fit's name for the metric."""
     words = [METRIC_NAMES.get(word, word) for word in re.split(r"[\W_]+", schedule.monitor.lower())]
     name = next((name for name in fit_spec.metrics.names if name in words or schedule.monitor.endswith(name)), None)
     needs_validation = any(word.startswith("val") for word in words)

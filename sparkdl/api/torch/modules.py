@@ -56,7 +56,7 @@ BATCH_RULE = "A step gets a tuple of the features followed by the label, or a di
 
 
 class Adapted(NamedTuple):
-    """The arguments of a fit that the import adapts, and the `ImportedModule` if the network is a PyTorch module."""
+    """The spec, settings and classes of a fit after the PyTorch import, and the `ImportedModule`, if there is one."""
 
     spec: DataSpec
     settings: FitSettings
@@ -73,11 +73,12 @@ def import_network_and_loss(
     is_released: bool = False,
     step_failure: Exception | None = None,
 ) -> Adapted:
-    """Replace a PyTorch module with its graph, and a PyTorch loss or a function with a `Loss`.
+    """Convert a PyTorch module to an operator graph, and a PyTorch loss or a loss function to a `Loss`.
 
-    `is_released` says that the fit resumes a run of 0.8.0 or earlier, in which a `LightningModule` is a plain module
-    and a loss function decides alone what the model predicts. `step_failure` is the error of an earlier attempt with
-    the module's `training_step`, which is then left out.
+    `is_released` is true if the fit resumes a run of release 0.8.0 or earlier. A `LightningModule` is then imported as
+    a plain module, and the model's predictions depend only on the loss function, not on the labels or metrics.
+    `step_failure` is the error from an earlier attempt to import the module's `training_step`. If it is given,
+    `training_step` is not used.
 
     Raises:
         ConfigError: If the network, the loss and the columns do not suit each other.
@@ -109,7 +110,10 @@ def import_network_and_loss(
 
 
 def _adapt_to_lightning(data: Any, arguments: Adapted, module: Any, failure: Exception | None) -> Adapted:
-    """Import `training_step` as the loss. If the user has passed a loss, or the step fails, import `forward`."""
+    """Import a `LightningModule` with its `training_step` as the loss.
+
+    If the user has passed a loss, or `training_step` cannot be imported, import only `forward`.
+    """
     spec, settings = arguments[:2]
     methods = list_overrides(module)
     unused = ["predict_step"] if "predict_step" in methods else []
@@ -212,9 +216,10 @@ def _reject_module_options(spec: DataSpec, graph: OperatorGraph | None) -> None:
 def _adapt_to_graph(
     data: Any, arguments: Adapted, module: Any, graph: OperatorGraph | None, step: Any = None, keeps_task: bool = True
 ) -> Adapted:
-    """Match the columns and the loss to `graph`. Without a graph, import `module` for these columns first.
+    """Return the fit's arguments with the columns and the loss adapted to the operator graph `graph`.
 
-    `step` is the `TrainingStep` that `module` runs, if any. Without `keeps_task`, an imported loss is left as it is.
+    If `graph` is None, `module` is imported first. `step` is the `TrainingStep` that `module` runs, if any. If
+    `keeps_task` is false, an imported loss is not checked for being a classification loss.
     """
     spec, settings, classes, _ = arguments
     if data is not None and get_import_record(settings.net) is None:

@@ -58,11 +58,11 @@ class PendingSchedule(Schedule):
 
 @dataclass(frozen=True)
 class DeferredSchedule(Schedule):
-    """A scheduler that is created for the length and the metrics of the fit. It stays on the driver.
+    """A placeholder for a scheduler that is created on the driver once the fit's length and metrics are known.
 
     Args:
-        assumed: The scheduler for a fixed length, for the comparison with a checkpoint.
-        frequency: The number of intervals between its steps.
+        assumed: The schedule created for an assumed fixed length, which is used to compare settings with a checkpoint.
+        frequency: The number of epochs or updates between two steps of the scheduler.
         create: Returns the schedule for a fit.
     """
 
@@ -134,9 +134,10 @@ def _convert_plateau(scheduler: Any, monitor: str | None, base_lr: float) -> Gro
 
 
 def record_schedule(fit_spec: FitSpec, frequency: int = 1) -> FitSpec:
-    """Replace a pending schedule with its values for this fit. Raise ConfigError if it does not last that long.
+    """Run the fit's PyTorch scheduler in advance, and return `fit_spec` with the recorded values as its schedule.
 
-    The scheduler steps after every `frequency` intervals. As in Lightning, the count of updates restarts each epoch.
+    The scheduler steps once every `frequency` epochs or updates. As in Lightning, the count of updates restarts each
+    epoch. Raise ConfigError if the scheduler fails before the end of the fit.
     """
     pending = fit_spec.schedule
     if isinstance(pending, DeferredSchedule):

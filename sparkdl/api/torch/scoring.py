@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 def import_trained_module(
     module: Any, spec: DataSpec, example: Any, output: str | int | None
 ) -> tuple[Network, DataSpec, list[Column]]:
-    """Return the network, the spec and the features. Raise ValueError if the module cannot be imported."""
+    """Import a trained PyTorch module, and return the network, the completed spec and the feature columns.
+
+    Raise ValueError if the module cannot be imported.
+    """
     is_alike = len(spec.features) == 1 or "input_ids" in (*spec.features, *spec.arguments)
     guess = guess_input(module) if is_alike else None
     spec, features = describe_features(spec, example, dict.fromkeys(spec.features, guess) if guess else {})

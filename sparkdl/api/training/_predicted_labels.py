@@ -22,7 +22,12 @@ CHANCE_SCORE = 1.5  # times 1 / sqrt(n), which is three standard errors of a sha
 
 
 def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shards, backend: Backend) -> Verdict:
-    """Downgrade the verdict and add a warning if the model predicts one label, or its masks or tags are no better."""
+    """Return the verdict, with a warning added if a classifier's predicted labels are no better than the baseline's.
+
+    This happens if the model always predicts the same label, or if its main segmentation or tagging metric does not
+    improve on the baseline. `beats_baseline` is then cleared, unless a per-row classifier has a clearly better loss or
+    AUC.
+    """
     if not (verdict.beats_baseline and trained._task.is_classification):
         return verdict
     info = trained.data

@@ -21,9 +21,10 @@ from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretra
 
 
 def identify_base_model(name: Any, weights: Any) -> Any:
-    """Return `name` as a `PretrainedName` with its `model_type`, if the model in `weights` was built on that model.
+    """Return `name` as a `PretrainedName` with its `model_type`, if the model in `weights` was fine-tuned from `name`.
 
-    The name of an existing folder is returned unchanged, because the folder may hold another model by now.
+    Otherwise return `name` unchanged. The name of an existing folder is also returned unchanged, because the folder may
+    hold another model by now.
 
     Raises:
         ConfigError: If `name` is not a known network, a pretrained model, or the base of the model in `weights`.

@@ -46,7 +46,7 @@ class Column(NamedTuple):
 
 
 def open_task_examples(data: Any, spec: DataSpec) -> Source:
-    """Return the examples that the task of `spec` makes of the data."""
+    """Open `data` as a `Source` of examples, after any conversion of rows to examples that the task of `spec` needs."""
     source = open_source(data)
     return reopen(source, choose_task(spec, None).make_examples(source.data, spec))
 

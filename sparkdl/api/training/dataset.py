@@ -246,9 +246,9 @@ def open_examples(
     stack: ExitStack,
     decisions: list[Decision],
 ) -> tuple[Source, DataSpec]:
-    """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
+    """Convert the input rows to the task's training examples. Return a lazy `Source` of them, and the final spec.
 
-    They are valid until `stack` is closed. The changes to the spec are appended to `decisions`.
+    The source is valid until `stack` is closed. The changes to the spec are appended to `decisions`.
     """
     precision = request.settings.training.precision
     if start.known is not None:

@@ -171,7 +171,7 @@ def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]
 
 
 def _reduce_workers_for_memory(plan: FitPlan, dataset: Dataset) -> FitPlan | None:
-    """Halve the plan's workers if the extra workers of a large batch do not fit in memory. Otherwise return None."""
+    """Return a plan with up to half the workers removed if a large-batch fit lacks the memory for them, else None."""
     fit_spec = plan.fit_spec
     if fit_spec.update_settings is None or dataset.cluster.is_fixed:
         return None

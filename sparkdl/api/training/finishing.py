@@ -18,14 +18,14 @@ class FinishedLoop(NamedTuple):
     """A fit whose training loop has ended.
 
     Attributes:
-        planned: The network and the hyperparameters of one worker, before any parameter was frozen.
+        planned: The `FitSpec` as planned for a single worker, before any parameter was frozen.
         fit_spec: The network and the hyperparameters that the loop actually trained with.
         callbacks: The user's callbacks and the default ones.
         freeze: Patterns of the parameters that are not trained.
         shards: The training and validation rows.
         backend: Runs tasks on the shards.
         count_tasks: Maps a number of additional networks to the number of concurrent tasks that train them.
-        keep: Registers the model that the fit returns if the next finishing step is interrupted.
+        keep: Registers the model that the fit returns if the next post-training step is interrupted.
         checkpoints: The writer of the loop's checkpoints, if any.
         is_resumed: Whether the loop has started from a checkpoint.
         is_assessed: Whether the model still needs a calibration and a verdict. An earlier stage may have provided both.
@@ -76,7 +76,10 @@ class Finisher:
     def start_early(
         self, planned: FitSpec, freeze: Sequence[str], shards: Shards, backend: Backend, stack: ExitStack
     ) -> Finisher:
-        """Start work that the driver can do while the ranks train, until `stack` closes. Return the finisher to use."""
+        """Start post-training work that can already run on the driver during training. Return the finisher to use.
+
+        The background work ends when `stack` is closed.
+        """
         return self
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:

@@ -73,7 +73,10 @@ def convert_loss(
 
 
 def resolve_position_loss(spec: DataSpec, loss: Any) -> Loss:
-    """Return the loss of one pixel or step. Raise ConfigError if it takes no classes, or ignores another value."""
+    """Return the classification loss for one pixel or sequence step, which defaults to softmax cross-entropy.
+
+    Raise ConfigError if `loss` does not take class targets, or if its `ignore_index` conflicts with `data.unlabelled`.
+    """
     if isinstance(loss, GraphLoss) and len(loss.target_shape) > 1:  # it has been imported for these masks
         return loss
     if is_foreign_loss(loss):

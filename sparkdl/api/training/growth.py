@@ -167,7 +167,10 @@ class FitGrowth:
             self._explain(wanted, "this Spark session cannot request executors. Set training.workers to get more")
 
     def _measure_remaining_work(self) -> Workload | None:
-        """Return the workload after this epoch, calibrated on the step times, or None if unknown or too short."""
+        """Return the `Workload` that remains after this epoch, calibrated on the measured step times.
+
+        Return None if too few steps have been timed, or if the fit ends sooner than the workers could be restarted.
+        """
         run = self._run
         share = None if run.workers is None else run.workers.compute_busy_share()
         if share is None or len(self._step_s) < MIN_TIMED_STEPS:

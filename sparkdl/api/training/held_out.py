@@ -107,7 +107,10 @@ def _measure_entropy(values: Array) -> float:
 
 
 def _count_networks(planned: FitSpec, rows: int, share: float) -> int:
-    """Return how many folds to train a network for, if each trains for the fraction `share` of the planned epochs."""
+    """Return how many cross-validation networks to train within the work limit, which may be 0.
+
+    Each network trains for the fraction `share` of the planned epochs.
+    """
     if planned.total_steps < MIN_STEPS or rows < MIN_ROWS:
         return 0
     passes = share * planned.training.epochs * planned.info.train_rows

@@ -1,4 +1,4 @@
-"""The jobs that sum the labels of the shards by category. Workers import this module, so it imports little."""
+"""Distributed per-category label sums for target encoding. Workers import this module, so it has few imports."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ Baseline = Callable[[Array], Array]  # predicts the targets (N, C) of encoded ro
 def sum_labels(
     statistics: TargetStatistics, shards: Shards, backend: Backend, baseline: Baseline | None = None
 ) -> CellSums:
-    """Sum the labels of the training rows, in as many jobs as keep the partial sums within JOB_VALUES."""
+    """Return the per-category sums of the training labels, for target encoding.
+
+    The column groups are spread over several jobs if one job's partial sums would exceed JOB_VALUES values.
+    """
     targets = len(statistics.targets.scales)
     budget = shards.info.spec.statistics_budget_mb * 1e6 / len(statistics.groups) / measure_cell(targets)
     empty = statistics.with_totals(CellSums.create_empty(targets, int(min(budget, NO_LIMIT // 2))))
@@ -52,12 +55,12 @@ def _count_shard(
 
 
 def choose_tree_depth(shards: Shards) -> int:
-    """Return the depth of a tree that adds large partial sums."""
+    """Return the tree aggregation depth at which each node adds at most FAN_IN partial sums."""
     return max(1, math.ceil(math.log(len(shards.handles), FAN_IN)))
 
 
 def read_terms(info: DataInfo, handle: ShardHandle, *, out_of_fold: bool) -> Iterator[tuple[Array, Array]]:
-    """Yield the training rows of a shard as `TargetStatistics.sum_terms` takes them."""
+    """Yield a shard's training rows in batches of (category keys, weighted targets), for target encoding."""
     statistics = get_statistics(info)
     assert statistics is not None
     with Shard.open(handle.train) as shard:

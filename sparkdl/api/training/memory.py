@@ -109,7 +109,7 @@ def is_model_divided(task: FitSpec, strategy: Strategy) -> bool:
 
 
 class Demand(NamedTuple):
-    """The free bytes of a memory pool, and the processes or threads of a fit that use the pool."""
+    """The memory available on one host or container, and the driver and workers of a fit that share it."""
 
     footprint: _Footprint
     host: str
@@ -119,7 +119,7 @@ class Demand(NamedTuple):
     threads: bool
 
     def estimate(self, model: Model, microbatch_size: int | None) -> dict[str, int]:
-        """Estimate the bytes that the fit needs from the pool, by purpose."""
+        """Estimate the bytes that the fit needs on this host or container, keyed by purpose, such as "activations"."""
         task = self.footprint.task
         task = replace(task, training=replace(task.training, microbatch_size=microbatch_size))
         footprint = replace(self.footprint, task=task)
@@ -182,7 +182,10 @@ def measure_demands(
     freeze: Sequence[str],
     callbacks: Sequence[Callback],
 ) -> Iterator[Demand]:
-    """Measure the free memory of each host or container. A fit below `MIN_CHECKED_BYTES` yields nothing."""
+    """Yield a `Demand` with the free memory of each host or container that the fit uses.
+
+    Yield nothing if the fit is estimated to need less than `MIN_CHECKED_BYTES`.
+    """
     frozen = frozenset(find_frozen_parameters(task, freeze))
     keeps_best = any(isinstance(c, BestModel) or getattr(c, "restore_best", False) for c in callbacks)
     footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)

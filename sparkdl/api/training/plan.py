@@ -73,10 +73,10 @@ class FitPlan:
         finisher: Completes the model after the training loop.
         freeze: Patterns of the parameters that are not trained.
         module: The PyTorch module that the network was imported from.
-        departures: The defaults that a setting or the strategy rules out, to be logged.
+        departures: Messages to log about the defaults that a setting or the strategy rules out.
         decisions: The settings after each resolution step, with the step's source.
         rule_values: The values that the default rules have chosen, which checkpoints store.
-        arguments: The recorded arguments that repeat the fit, if any.
+        arguments: The recorded arguments of `fit` that reproduce this fit, if any.
         synchronous: The `FitSpec` with the batch size of synchronous training, if local steps have enlarged the
             batches.
         is_assessed: Whether the model needs a calibration and a verdict.
@@ -160,9 +160,10 @@ class FitPlan:
 def read_and_plan(
     request: FitRequest, resolve: Callable[..., FitRequest], resources: ExitStack
 ) -> tuple[FitRequest, Dataset, FitPlan]:
-    """Read the data into `resources`, and plan the fit. Return the request that has been planned too.
+    """Read the data and plan the fit. Return (request, dataset, plan). The dataset stays open until `resources` closes.
 
-    If that fails with the `training_step` of a `LightningModule`, `resolve` makes a request without the step.
+    If planning fails with the `training_step` of a `LightningModule`, it is retried with a new request from `resolve`
+    that does not use `training_step`. The returned request is the one that was planned.
     """
     try:
         dataset = resources.enter_context(read_data(request))

@@ -1,4 +1,7 @@
-"""The first step of a fit: converting its arguments to objects. Only the task and modules need the data."""
+"""The first step of a fit: converting its arguments to objects.
+
+The data is read only to detect the task and to import a PyTorch module.
+"""
 
 from __future__ import annotations
 
@@ -186,7 +189,10 @@ def resolve_arguments(
 
 
 def _prefers_shared_negatives(spec: DataSpec, plan: CheckpointPlan | None, weights: object) -> bool:
-    """Return whether negatives span the global batch, according to the checkpoint or else the defaults version."""
+    """Return whether a contrastive loss should take its in-batch negatives from the global batch of all workers.
+
+    A resumed fit follows its checkpoint. Any other fit follows its defaults version.
+    """
     if not select_pretrained(spec.columns):  # a custom task has built the network
         return False
     if resumed := read_resumed_settings(plan):

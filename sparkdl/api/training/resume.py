@@ -468,7 +468,10 @@ def find_starting_point(
 
 
 def _find_resumed_values(checkpoint: Checkpoint, given: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """Return the resolved defaults that a checkpoint stores, and warn if they exceed the user's number of epochs."""
+    """Return the default values that the checkpointed fit had chosen, or None if there are none to reuse.
+
+    Warn if the stored number of epochs is kept although the user now asks for fewer.
+    """
     started = _count_started_epochs(checkpoint)
     values = find_stored_values(checkpoint.get_run_metadata("resolved"), given, started)
     if values is not None and given is not None and 0 < given["epochs"] < values.get("training.epochs", 0):

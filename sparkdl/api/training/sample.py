@@ -92,11 +92,12 @@ def collect_samples(
     metrics: MetricSet | None,
     constants: FrozenParameters | None,
 ) -> dict[str, SplitSample]:
-    """Sample the split "train" and, if it has rows, "valid".
+    """Return a sample of the training rows and of any validation rows, keyed by "train" and "valid".
 
-    `columns` is the number of feature columns, or 0 to read only labels. With `metrics`, the model is scored on the
-    last split. The workers score it if that repays broadcasting the weights; they may already hold the frozen
-    `constants`. If `constants` is None, the driver scores it, because a partitioned model may not fit on one worker.
+    `columns` is the number of feature columns, or 0 to read only labels. If `metrics` is given, the model is also
+    evaluated on the validation sample, or on the training sample if there is none. The workers evaluate it if that
+    saves more time than broadcasting the weights costs. They may already hold the frozen parameters `constants`. If
+    `constants` is None, the driver evaluates the model, because a partitioned model may not fit on one worker.
     """
     info = trained.data
     width = math.prod(info.target_shape)
@@ -135,7 +136,7 @@ def _pays_to_spread(model: Model, params: Array, info: DataInfo, rows: Rows) -> 
 
 
 def count_scored_rows(trained: TrainedModel) -> float:
-    """Return the most rows on which `collect_samples` scores a model."""
+    """Return the maximum number of rows on which `collect_samples` evaluates a model."""
     rows = count_scorable_rows(trained)
     if (lengths := trained.data.lengths) is not None:  # a transformer skips the padding, which that count includes
         model = trained.model
@@ -189,7 +190,7 @@ def read_weighted_rows(
 
 
 def read_stored_rows(shards: Shards, backend: Backend, count: int, split: str = "train") -> list[RawRowArrays]:
-    """Return `count` evenly spaced rows of a split as they are stored, in parts."""
+    """Return `count` evenly spaced rows of a split, in their stored encoding, as a list of arrays in shard order."""
     read = partial(_read_exact_sample, split, getattr(shards.info, f"{split}_counts"), count)
     by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
     return [rows for _, rows in sorted(by_shard, key=lambda part: part[0])]

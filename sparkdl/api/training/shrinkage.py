@@ -48,7 +48,10 @@ class Shrinkage(NamedTuple):
 
 
 def shrink_and_assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bool = False) -> TrainedModel:
-    """Shrink an overfitted model's outputs, then calibrate it and add its verdict. A failure skips the shrinking."""
+    """Shrink an overfitted model's outputs toward a constant prediction, then calibrate it and add its verdict.
+
+    If the shrinking fails, log a warning and continue with the unchanged model.
+    """
     if not _can_shrink(model) or loop.planned.teacher is not None:
         return assess(model, loop, is_changed=is_changed)
     stopped = replace(model, stop_reason=INTERRUPTED)
@@ -67,7 +70,11 @@ def shrink_and_assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bo
 
 
 def _can_shrink(model: TrainedModel) -> bool:
-    """Return whether the model predicts one label per row, is not calibrated later, and its rows fit on the driver."""
+    """Return whether a model's outputs can be shrunk toward a constant prediction to counter overfitting.
+
+    The model must predict one label per row, its task must not calibrate it later, and its training rows must fit in
+    the driver's memory.
+    """
     info = model.data
     task = model._task
     predicts_rows = task.needs_label and not info.spec.label_position
@@ -98,7 +105,7 @@ def _shrink(model: TrainedModel, loop: FinishedLoop, signals: TrainState) -> tup
 
 
 def _predict_smoothed_constant(model: TrainedModel, train: Rows) -> Array:
-    """Return the baseline's constant prediction, with each class probability at least that of half a row."""
+    """Return the baseline's constant prediction, with class probabilities clipped to at least 0.5 / number of rows."""
     prediction = predict_constant(model.model, model.data, train.y, train.w)
     floor = 0.5 / len(train.y)
     if not model._task.is_classification or floor <= prediction.min() <= prediction.max() <= 1 - floor:
@@ -119,7 +126,10 @@ def choose_shrinkage(loss: nn.Loss, rows: HeldOut, constant: Array, is_classifie
 
 
 def _choose_scale(loss: nn.Loss, rows: HeldOut, center: Array, errors: float) -> Shrinkage:
-    """Return the shrinkage with the lowest loss, or scale 1 if its gain is within `errors` standard errors."""
+    """Return the `Shrinkage` of the outputs toward `center` that minimizes the loss on the held-out rows.
+
+    The scale is 1, which means no shrinkage, if the improvement is within `errors` standard errors.
+    """
 
     def sum_losses(scale: float, part: Array | slice = slice(None)) -> float:
         z = center + scale * (rows.z[part] - center)

@@ -52,11 +52,12 @@ def add_verdict(
     divided: bool = True,
     compute: Callable[[], Verdict] | None = None,
 ) -> TrainedModel:
-    """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged.
+    """Compare the model with a baseline, log any warnings, and return the model with the result as its `verdict`.
 
-    `is_changed` is true if the parameters have changed since the last validation. `divided` is true if one worker may
-    be unable to hold all parameters. `compute` replaces the default comparison with one that has several observations
-    per row, such as the tokens of an answer, and so needs fewer rows.
+    If the fit was interrupted or the comparison fails, return the model unchanged. `is_changed` is true if the
+    parameters have changed since the last validation. `divided` is true if one worker may be unable to hold all
+    parameters. `compute` replaces the default comparison with one that has several observations per row, such as the
+    tokens of an answer, and so needs fewer rows.
     """
     if trained.stop_reason == INTERRUPTED:
         return trained

@@ -114,7 +114,7 @@ class Workload:
         return replace(self, row_s=rows_s / rows, update_s=self.update_s + unexplained_s)
 
     def _count_busiest_rows(self, workers: int) -> float:
-        """Return the busiest worker's part of a minibatch, in rows of the mean length."""
+        """Return the busiest worker's share of a minibatch, as an equivalent number of rows of average length."""
         return max(math.ceil(self.batch_size / workers), self.longest_row / self.accumulate)
 
     def _estimate_muon_s(self, workers: int, exchange: Exchange) -> float:

@@ -354,7 +354,7 @@ class InputRegression(Task):
 
 
 def _is_computed_by_network(loss: nn.Loss) -> bool:
-    """Return whether the loss reads other outputs than the predictions, which may then be an embedding."""
+    """Return whether the loss is computed from other network outputs than the predictions, which may be embeddings."""
     return isinstance(loss, nn.GraphLoss) and loss.predicted is not None
 
 

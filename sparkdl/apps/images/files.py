@@ -90,7 +90,9 @@ def describe_images(
 
 
 def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
-    """Return the spec with the resize mode and the crop fraction for scoring. `known` supplies a stored model's.
+    """Return `spec` with the resize mode and the center-crop fraction that are used at inference time.
+
+    `known` describes the training data of a stored model, whose settings are the defaults.
 
     Raises:
         ConfigError: If `crop_fraction` is set, but the features are not images that are resized, or if images
@@ -115,7 +117,10 @@ def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
 
 
 def _revise_guesses(spec: DataSpec, known: DataInfo | None) -> DataSpec:
-    """Revise the guessed decoding options by the loss and a stored model, which a PyTorch import resolves later."""
+    """Return `spec` with its guessed `pixel_range`, `palette` and `resize` options chosen again.
+
+    A PyTorch import guesses these options before the loss and the stored model's description `known` are available.
+    """
     options: dict[str, Any] = {}
     for name in ("pixel_range", "palette"):
         stored = getattr(known.spec, name) if known else None
@@ -136,7 +141,7 @@ def _choose_resize(spec: DataSpec, known: DataInfo | None, needs_whole_image: bo
 
 
 def _sample_spaced_rows(source: Source, names: Sequence[str], first: Rows) -> Rows:
-    """Sample evenly spaced rows from a longer prefix than `first`, because rows are often sorted by class."""
+    """Return evenly spaced rows from a larger sample than `first`, as data is often sorted by class."""
     size = len(pickle.dumps([value for row in first for value in row]))
     rows = source.sample_rows(names, max(min(SAMPLE_BYTES * len(first) // size, MAX_SAMPLE_ROWS), FIRST_IMAGES))
     return rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)]

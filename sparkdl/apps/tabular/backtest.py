@@ -1,7 +1,8 @@
-"""Estimating a table model's metrics on rows that are later than all of its training rows.
+"""Backtesting: estimating a tabular model's metrics on rows that are later than all of its training rows.
 
-One more network trains as the first did, on the earlier part of a bounded sample. Its encodings are reduced to what
-those rows show, and it is scored on the rest. The driver trains it, for a large table while the ranks train.
+An additional network is trained with the model's hyperparameters on the earlier rows of a bounded sample, and is
+evaluated on the later rows. Its feature encodings use only information from the earlier rows. The driver trains this
+network. For a large table, it does so while the workers train the model.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ Fields = dict[str, Any]  # of a `Verdict`
 
 
 class StartedBacktest(NamedTuple):
-    """A backtest in a thread of the driver, which assumes that the fit `planned` will keep its last epoch."""
+    """A backtest running in a driver thread. It assumes that the fit `planned` keeps its last epoch's weights."""
 
     planned: FitSpec
     signals: TrainState
@@ -70,7 +71,10 @@ class StartedBacktest(NamedTuple):
 def start_backtest(
     planned: FitSpec, freeze: Sequence[str], shards: Shards, backend: Backend
 ) -> Iterator[StartedBacktest | None]:
-    """Run the backtest of a single network beside its training, until the context exits. Yield None if it has none."""
+    """Context manager that runs a backtest in a driver thread while a single network trains.
+
+    Yield the `StartedBacktest`, or None if no backtest applies or its rows cannot be read.
+    """
     try:
         rows = _read_sample(planned.info, shards, backend, 1) if _can_backtest(planned) else None
     except Exception as error:  # `add_later_metrics` tries again, and warns
@@ -146,7 +150,10 @@ def _read_sample(info: DataInfo, shards: Shards, backend: Backend, networks: int
 def _run_backtest(
     planned: FitSpec, freeze: Sequence[str], stored: list[RawRowArrays], epochs: float, signals: TrainState
 ) -> Fields:
-    """Train for `epochs` on the earlier of the `stored` rows, and return the results on the later ones, if any."""
+    """Train a network for `epochs` on the earlier of the `stored` rows, and evaluate it on the later rows.
+
+    Return the results as fields of `Verdict`, or {} if there are too few rows or the training diverges or is stopped.
+    """
     info = planned.info
     feature, at = _find_time(info)
     x, y, w = sample.encode_rows(stored, info)

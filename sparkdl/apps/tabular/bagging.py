@@ -38,7 +38,7 @@ class BaggingDefaults(NamedTuple):
 
     Attributes:
         bags: Default number of networks. If it is 1, user-requested bags train jointly as one network.
-        variants: The hyperparameters that the networks after the first cycle through.
+        variants: The hyperparameter variants that the additional networks use in turn.
         uses_all_rows: Whether every second network trains on the validation rows too.
         muon: Further arguments of Muon.
         max_shrunk_rows: Maximum number of training rows at which the outputs are shrunk against overfitting.
@@ -139,7 +139,10 @@ class BaggingRules:
 
     @property
     def _shrinks(self) -> bool:
-        """Whether to shrink the outputs: the fit has default settings, and too few rows to select an epoch reliably."""
+        """Whether to shrink the outputs toward a constant prediction to counter overfitting.
+
+        This applies to a fit with default settings and too few rows to select the best epoch reliably.
+        """
         constraints = self.constraints
         is_default = self._may_bag and not (constraints.budget or constraints.small_batch_setting)
         return is_default and self.info.train_rows <= self._values.max_shrunk_rows

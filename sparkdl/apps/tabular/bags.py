@@ -43,7 +43,7 @@ FIRST_DIVERGED = "The first network diverged, and is left out of the model. Lowe
 
 @dataclass(frozen=True)
 class Bagging(Finisher):
-    """Trains the networks after the first.
+    """Post-training step that trains the additional networks of a bagged ensemble. The fit itself trains the first.
 
     Attributes:
         bags: Number of separately trained networks in the model.

@@ -85,5 +85,5 @@ def _compute_digest(run: object, job: object, network: TrainedNetwork) -> str:
 
 
 def _differs(stored: Any, now: Any) -> bool:
-    """Return whether a stored part of a run's description has changed, ignoring keys that later releases added."""
+    """Return whether a stored setting differs from its current value, ignoring keys added by later releases."""
     return bool(describe_hyperparameter_changes(stored, now) if isinstance(now, dict) else stored != now)

@@ -1,7 +1,7 @@
-"""Few, large updates for the LoRA adapters of a named model, so that each minibatch has rows for many workers.
+"""LoRA fine-tuning with large batches and few optimizer steps, so that each minibatch has rows for many workers.
 
-With so few updates AdamW loses accuracy, and Muon does not. `bench/deep/updates.py` compares both. The rule reads only
-the number of rows, and not the cluster.
+With so few steps AdamW loses accuracy, and Muon does not. `bench/deep/updates.py` compares both. The batch size depends
+only on the number of rows, and not on the cluster.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MICROBATCH = 16  # a larger pass over long texts would recompute its activations
 
 
 class FewUpdates(NamedTuple):
-    """Whether the adapters of named models take few, large updates."""
+    """Default rule for whether LoRA fine-tuning of a pretrained model uses large batches with few optimizer steps."""
 
     applies: bool = False
 
@@ -51,9 +51,10 @@ class AdapterRecipe(Recipe):
 
     Attributes:
         default_epochs: The epochs of a default fit on many rows.
-        min_updates: The fewest updates of `min_batch` rows that are as accurate as small batches.
-        min_batch: The smallest batch. Rows that do not suffice for that size keep small batches and AdamW.
-        larger_batch_updates: The fewest updates that a larger batch must leave.
+        min_updates: The minimum number of updates at which batches of `min_batch` rows are as accurate as small
+            batches.
+        min_batch: The smallest batch size used with Muon. A dataset too small for it keeps small batches and AdamW.
+        larger_batch_updates: The minimum number of updates of a fit whose batch size exceeds `min_batch`.
     """
 
     default_epochs: ClassVar[int]
@@ -63,7 +64,7 @@ class AdapterRecipe(Recipe):
 
     @abstractmethod
     def choose_muon_rates(self, info: DataInfo, origin: Origin) -> Rates:
-        """Return the learning rates for a fit of `RATE_UPDATES` updates."""
+        """Return Muon's learning rates for a fit of `RATE_UPDATES` updates. The caller rescales them for other fits."""
 
     def prefers_large_batches(self, info: DataInfo, given: Training, origin: Origin) -> bool:
         return super().prefers_large_batches(info, given, origin) or bool(self._choose_batch_size(info, given, origin))
@@ -80,7 +81,7 @@ class AdapterRecipe(Recipe):
         return choice._replace(fit_spec=large, decisions=[*choice.decisions, Decision(SOURCE, sections)])
 
     def _choose_batch_size(self, info: DataInfo, given: Training, origin: Origin) -> int | None:
-        """Return the batch size of a fit with few, large updates, or None if the fit takes small ones."""
+        """Return the batch size for large-batch fine-tuning with Muon, or None if the fit keeps small batches."""
         has_adapters = list_pretrained_features(info)[0].kind.tune == "lora"
         if not FEW_UPDATES.select(info.spec).applies or not has_adapters or origin.is_warm_start:
             return None
@@ -97,10 +98,10 @@ class AdapterRecipe(Recipe):
 
 
 def _switch_to_muon(small: FitSpec, training: Training, own: Rates) -> FitSpec:
-    """Return the fit with these training options, and with Muon on the adapters of its only encoder.
+    """Return the small-batch fit `small` with the options `training`, and with Muon on its encoder's LoRA adapters.
 
-    Muon's updates all have the same size, so their noise adds up like a random walk. The rates therefore fall with the
-    square root of the number of updates, whether the rows, the epochs or the batch size have raised that number.
+    `own` holds the learning rates for a fit of `RATE_UPDATES` updates. Muon's updates all have the same size, so their
+    noise adds up like a random walk. The rates therefore fall with the square root of the number of updates.
     """
     updates = replace(small, training=training).total_steps
     factor = min(math.sqrt(RATE_UPDATES / updates), MAX_RATE_FACTOR)
@@ -118,9 +119,10 @@ def _switch_to_muon(small: FitSpec, training: Training, own: Rates) -> FitSpec:
 
 
 def _measure_weight_scale(info: DataInfo) -> float:
-    """Return the typical size of the base matrices' values as a share of `WEIGHT_RMS`, and at most 1.
+    """Return the typical RMS of the pretrained matrices divided by `WEIGHT_RMS`, capped at 1, to scale Muon's rate.
 
-    The size of Muon's update ignores the gradient's, so the full rate would overwrite small weights such as DINOv2's.
+    The size of Muon's update does not depend on the size of the gradient, so the full learning rate would overwrite
+    small weights such as DINOv2's.
     """
     weights = list_pretrained_features(info)[0].kind.get_encoder().weights
     samples = [W[:MEASURED_ROWS] for name, W in weights.items() if fnmatchcase(name, "*block_*/W")]

@@ -222,7 +222,10 @@ def _compute_output_layer_inputs(
     chosen: slice,
     shard: ShardHandle,
 ) -> dict[tuple[int, int], tuple[Array, ...]]:
-    """Compute the output layer's inputs, targets and weights for the `chosen` batches, keyed by (shard, start)."""
+    """Compute the inputs of the output layer, the targets and the sample weights for the `chosen` batches of a shard.
+
+    The results are keyed by (shard index, start of the batch).
+    """
     model, params, info = broadcast.value
     offset = info.get_shard_start_row(shard.part)
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}

@@ -139,7 +139,10 @@ class AnswerDecoder(Decoder):
         return z
 
     def answer_prompts(self, decoder: nn.TextDecoder, p: Params, x: Array) -> tuple[Array, int]:
-        """Return the raw outputs (N, T) for the padded prompts x (N, L), and the number of truncated answers."""
+        """Generate answers to the padded prompts x (N, L). Return them as an array (N, T), and the number truncated.
+
+        The array holds each token id plus 1, with 0 for padding. The row of an empty prompt is NaN.
+        """
         kind = self.kind
         rows = np.flatnonzero(x[:, 0])
         prompts = [(row[row > 0] - 1).astype(int).tolist() for row in x[rows]]

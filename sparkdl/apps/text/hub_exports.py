@@ -75,7 +75,7 @@ def _save_language_model(
 
 
 def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:
-    """Return the output layer with its labels. That of a regression also undoes the scaling of the targets."""
+    """Return the `OutputLayer` to export, with its label names. For regression, the target scaling is folded in."""
     loss = model.model.loss
     if model.data.classes:
         return OutputLayer(W, b, model.data.classes, None if model.data.spec.has_steps else SINGLE_LABEL)

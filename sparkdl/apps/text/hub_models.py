@@ -1,4 +1,4 @@
-"""Loading a finished model in the format of transformers as a `TrainedModel`."""
+"""Loading an already trained transformers model as a `TrainedModel`."""
 
 from __future__ import annotations
 
@@ -98,7 +98,10 @@ def _load_embedding_model(features: Any, kind: PretrainedKind) -> TrainedModel:
 
 
 def rename_features(model: TrainedModel, features: Sequence[str]) -> TrainedModel:
-    """Return a copy of a finished model with other feature names. A classifier may switch between texts and pairs."""
+    """Return a copy of a model from `from_pretrained` that reads the columns `features`.
+
+    A text classifier may change from one text column to a pair of columns, or the reverse.
+    """
     old = model.data
     if features == old.spec.features:
         return replace(model, data=replace(old, detected={}))

@@ -64,7 +64,7 @@ def _choose_features(info: DataInfo, data: Any) -> tuple[str, ...]:
 
 
 def _open_rows(data: Any, info: DataInfo) -> Any:
-    """Return data with named columns as a Spark DataFrame, files or a table. Return None for bare values."""
+    """Return `data` as a Spark DataFrame, a file dataset or an Arrow table, or None if it has no named columns."""
     if isinstance(data, str | os.PathLike):
         return None if is_one_text(data, info) else open_file_dataset(data)
     first = data[0] if isinstance(data, list | tuple) and data else data

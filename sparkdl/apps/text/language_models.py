@@ -58,7 +58,10 @@ MOST_ROWS = 0.9  # share of the prompts that must await an answer in a column of
 
 
 def choose_prompt_format(spec: DataSpec, source: base.Source) -> DataSpec:
-    """Return the spec with one reading for all strings of a new model, if its first rows leave a choice."""
+    """Return `spec` with `prompt_format` "auto" resolved to "chat" or "text" from a sample of the first rows.
+
+    The spec is unchanged if the format is already set, or if the sampled prompts and answers are all plain text.
+    """
     kind = get_chat_kind(spec)
     if kind.prompt_format != "auto":
         return spec
@@ -125,7 +128,10 @@ class LanguageModelRecipe(AdapterRecipe):
 
 
 class _UntunedComparison(Finisher):
-    """Scores a sample of the rows with and without the adapters, on the base weights in the form that trained."""
+    """Post-training step that compares a fine-tuned language model with its base model on a sample of the rows.
+
+    The rows are scored with and without the LoRA adapters. The base weights have the same precision as in training.
+    """
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         if not loop.is_assessed:

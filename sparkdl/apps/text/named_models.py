@@ -35,7 +35,10 @@ MAX_EPOCHS = 15
 
 
 class Pace(NamedTuple):
-    """The minimum number of small-batch updates, which small data reaches by more epochs, and AdamW's rates."""
+    """Defaults for small-batch fine-tuning: the minimum number of updates, and AdamW's learning rates.
+
+    A small dataset trains for more epochs to reach that number of updates.
+    """
 
     updates: int
     rates: Rates

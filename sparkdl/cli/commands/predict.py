@@ -294,7 +294,10 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
 
 
 def _drop_empty_output_columns(rows: DataFrame, scorer: Scorer) -> DataFrame:
-    """Drop output columns without any value. Iceberg adds them in a commit of its own, which outlasts a conflict."""
+    """Drop the prediction columns of `rows` that are entirely null.
+
+    Iceberg adds new columns in a separate commit, so a write that failed with a conflict can leave them behind.
+    """
     from sparkdl.data.spark.columns import quote_column
 
     names = {*map(scorer.outputs.get_column_name, scorer.arrow_schema.names)}.intersection(rows.columns)

@@ -33,7 +33,7 @@ BLOCK = {
 
 
 def read_options(config: Config) -> dict[str, Any]:
-    """Return the arguments that text and image encoders have in common."""
+    """Return the layer arguments from config.json that the BERT and ViT encoders share, such as width and depth."""
     require_supported_options(
         config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={}
     )
@@ -49,14 +49,14 @@ def read_options(config: Config) -> dict[str, Any]:
 
 
 def build_encoder(config: Config, **options: Any) -> nn.TextEncoder:
-    """Build the encoder of a config.json with BERT's keys. `options` add to its arguments or replace them."""
+    """Build a `TextEncoder` from a BERT-style config.json. `options` add to or override the layer's arguments."""
     sizes = {"vocabulary": config["vocab_size"], "positions": config["max_position_embeddings"]}
     sizes["token_types"] = config.get("type_vocab_size", 2)
     return nn.TextEncoder(**sizes | read_options(config) | options)
 
 
 def build(config: Config, **options: Any) -> Network:
-    """Build an encoder with BERT's tensor names."""
+    """Build a BERT encoder. Return it with the mapping from its parameters to the checkpoint's tensors."""
     net = build_encoder(config, **options)
     return net, map_transformer(net, EMBEDDINGS, "encoder.layer", BLOCK)
 

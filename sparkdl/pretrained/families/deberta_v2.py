@@ -1,4 +1,4 @@
-"""DeBERTa-v3 (He et al. 2023), which has the type of version 2: BERT with disentangled attention."""
+"""DeBERTa-v3 (He et al. 2023), whose `model_type` is "deberta-v2": BERT with disentangled attention."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""DistilBERT (Sanh et al. 2019): BERT with other names, and without token types."""
+"""DistilBERT (Sanh et al. 2019): BERT with different tensor names, and without token type embeddings."""
 
 from __future__ import annotations
 

@@ -15,7 +15,10 @@ SETTINGS = f"{llama.SETTINGS}|(embedding|attention|residual)_multiplier|logits_s
 
 
 def build(config: Config, block: Mapping[str, str] = llama.BLOCK) -> Network:
-    """Build a language model with Granite's factors, whose blocks have these modules."""
+    """Build a Llama-style decoder with Granite's scaling multipliers. Return it with its tensor mappings.
+
+    `block` maps each sublayer of a block to its module in transformers.
+    """
     names = ("embedding", "attention", "residual")
     scales = {f"{name}_scale": float(config.get(f"{name}_multiplier", 1)) for name in names}
     return llama.build(config, block, **scales, logit_scale=1 / config.get("logits_scaling", 1))

@@ -1,4 +1,4 @@
-"""The models of Granite 4 that have neither experts nor Mamba layers: Granite 3 with other names."""
+"""The Granite 4 models that have neither experts nor Mamba layers: Granite 3 with different tensor names."""
 
 from __future__ import annotations
 

@@ -56,7 +56,11 @@ def build_decoder(config: Config, block: Mapping[str, str], **options: Any) -> N
 
 
 def build(config: Config, block: Mapping[str, str] = BLOCK, **options: Any) -> Network:
-    """Build a language model that also has Llama's activation and rotation. `options` may replace the rotation."""
+    """Build a decoder with Llama's SiLU activation and rotary position embeddings. Return it with its tensor mappings.
+
+    `block` maps each sublayer of a block to its module in transformers. `options` are further arguments of
+    `TextDecoder`, and may override the rotary options.
+    """
     require_supported_options(config, hidden_act="silu")
     return build_decoder(config, block, **read_rotation(config) | options)
 

@@ -12,7 +12,7 @@ from sparkdl.pretrained.families import llama
 
 
 def read_window(config: Config, default: int | None) -> dict[str, Any]:
-    """Return the option that gives every block the `sliding_window` of config.json, if there is one."""
+    """Return the `windows` argument that applies config.json's `sliding_window` to every block, or {} if unset."""
     window = config.get("sliding_window", default)
     return {"windows": (window,) * config["num_hidden_layers"]} if window else {}
 

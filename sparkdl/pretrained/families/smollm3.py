@@ -1,4 +1,4 @@
-"""SmolLM3 (Bakouch et al. 2025): Llama in which some blocks do not rotate their queries and keys."""
+"""SmolLM3 (Bakouch et al. 2025): Llama in which some blocks have no rotary position embeddings."""
 
 from __future__ import annotations
 

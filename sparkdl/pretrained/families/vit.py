@@ -36,7 +36,10 @@ RENAMED_MODULES = {  # their names in transformers 5, which only adapters store,
 
 
 def build(config: Config, block: Mapping[str, str] = BLOCK, **options: Any) -> Network:
-    """Build a vision transformer whose blocks have these modules. `options` are further arguments of the layer."""
+    """Build a Vision Transformer from config.json. Return it with its tensor mappings.
+
+    `block` maps each sublayer of a block to its module in transformers. `options` are further arguments of the layer.
+    """
     require_supported_options(config, num_channels=3)
     net = nn.VisionTransformer(patch=config["patch_size"], pooling="cls", **bert.read_options(config), **options)
     tokens = 1 + (config["image_size"] // net.patch) ** 2

@@ -186,7 +186,10 @@ class Recipe(ABC):
         return self.supports("large batches") and info.train_rows > MANY_ROWS
 
     def adapt_to_large_batches(self, choice: Choice, given: Training, origin: Origin) -> Choice:
-        """Adapt `choice` to large batches after the `BatchRule`. Called only if the settings allow Muon."""
+        """Return the hyperparameters `choice` adapted to the large batch size that the `BatchRule` has chosen.
+
+        This is called only if the settings allow the Muon optimizer.
+        """
         return choice
 
     def choose(

@@ -117,7 +117,10 @@ class PlainRecipe(Recipe):
 
 @dataclass(frozen=True)
 class NetworkFinisher(Finisher):
-    """Re-estimates BatchNorm's statistics and, with `shrinks`, corrects overconfidence from training on few rows."""
+    """Post-training step that re-estimates BatchNorm's running statistics.
+
+    If `shrinks` is true, it also corrects the overconfident outputs of a network that was trained on few rows.
+    """
 
     shrinks: bool
 
