@@ -31,7 +31,10 @@ class _Tally:
 
 @dataclass(frozen=True)
 class RowCounter:
-    """The progress of a pass over `total` rows. Each row adds `per_row` to `tally`, which may be an accumulator."""
+    """A progress counter for a pass over `total` rows.
+
+    Each processed row adds `per_row` to `tally`, which may be a Spark accumulator.
+    """
 
     title: str
     total: int

@@ -21,7 +21,7 @@ _BFLOAT16 = 'model.with_precision("bfloat16"), or in a fit training={"precision"
 
 
 def spell_hints(groups: Mapping[str, str]) -> dict[str, str]:
-    """Expand a mapping whose keys are space-separated names into one hint per name."""
+    """Expand a mapping whose keys are space-separated names into a mapping with one entry per name."""
     return {name: hint for names, hint in groups.items() for name in names.split()}
 
 

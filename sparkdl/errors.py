@@ -107,7 +107,7 @@ def require_package(package: str, feature: str, error: type[SparkdlError] = Miss
 
 @contextmanager
 def reraise_as(error: type[SparkdlError], context: str, *caught: type[Exception]) -> Iterator[None]:
-    """Turn an exception of the types `caught` in the block into an `error` with the message "context: cause"."""
+    """Re-raise any exception of the types `caught` in the `with` block as `error("context: cause")`."""
     try:
         yield
     except caught as e:

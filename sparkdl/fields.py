@@ -30,7 +30,7 @@ class OverridableDefaultFloat(float):
 
 
 class PretrainedName(str):
-    """The name of a pretrained model whose files may be gone, with the `model_type` that a stored model records."""
+    """A pretrained model's name with the `model_type` from a stored model, for use if the model's files are missing."""
 
     model_type: str
 
@@ -110,7 +110,7 @@ def check_above_zero(owner: str, name: str, value: float) -> None:
 
 
 def check_not_negative(owner: str, name: str, value: float, noun: str = "") -> None:
-    """Raise InvalidValueError unless `value` is finite and at least 0. The rule calls it `noun`, or else `name`."""
+    """Raise InvalidValueError unless `value` is finite and at least 0. `noun` replaces `name` in the stated rule."""
     if not 0 <= value < math.inf:
         raise InvalidValueError(f"{owner}({name}={value}): {noun or name} must be finite and at least 0.")
 

@@ -353,7 +353,10 @@ def get_job_error(handle: LaunchHandle) -> Exception | None:
 
 
 def choose_wait_s(network: TransportOptions, can_do_without: bool) -> float:
-    """Return the seconds to wait for the next executor. The default timeout is shorter if the fit can do without it."""
+    """Return how many seconds to wait for another executor.
+
+    If the fit can run without that executor, a short wait replaces the default `start_timeout_s`.
+    """
     is_default = network.start_timeout_s == TransportOptions.start_timeout_s
     return ARRIVAL_S if is_default and can_do_without else network.start_timeout_s
 
@@ -365,13 +368,13 @@ def wait_for_slots(backend: Backend, workers: int, timeout_s: float) -> TaskSlot
 
 
 def record_wait(backend: Backend, slots: int, seconds: float) -> None:
-    """Tell the backend that the cluster has stayed at `slots` for `seconds`, although more were requested."""
+    """Tell the backend that the cluster had only `slots` task slots for `seconds`, although more were requested."""
     if (record := getattr(backend, "record_wait", None)) is not None:
         record(slots, seconds)
 
 
 def retain_arrays(backend: Backend, value: object | None) -> AbstractContextManager[None]:
-    """Return a context in which `share` sends each array of an immutable value to an executor at most once."""
+    """Return a context in which `backend.share` sends each array of an immutable value to an executor at most once."""
     retain = getattr(backend, "retain", None)
     return nullcontext() if retain is None or value is None else cast(AbstractContextManager[None], retain(value))
 

@@ -47,7 +47,7 @@ def compute_mixing_weight(degree: int, peer_degree: int) -> float:
 
 
 class Peers(NamedTuple):
-    """The ranks that a rank sends to in one exchange, and the mixing weight of each rank that it receives from."""
+    """One rank's neighbors in a gossip exchange: the ranks it sends to, and the mixing weight of each sender."""
 
     targets: Sequence[int]
     weights: Mapping[int, float]

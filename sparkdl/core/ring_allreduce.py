@@ -57,7 +57,10 @@ def allgather(rank: int, size: int, bounds: Sequence[int]) -> Iterator[ScheduleS
 
 
 def _pass_chunks(rank: int, size: int, bounds: Sequence[int], first: int, how: ReceiveMode) -> Iterator[ScheduleStep]:
-    """Send chunk `first` to the right, and in each later round the chunk that has just arrived from the left."""
+    """Yield the size - 1 rounds in which a rank passes chunks around the ring.
+
+    The rank first sends chunk `first` to the right, and then always the chunk that it has just received from the left.
+    """
     right, left = (rank + 1) % size, (rank - 1) % size
     for s in range(size - 1):
         out, into = (first - s) % size, (first - s - 1) % size

@@ -94,7 +94,10 @@ def select_sources(columns: Collection[str], names: Iterable[str]) -> list[str]:
 def list_unused(
     labels: Sequence[str], features: Sequence[str], excluded: Sequence[str], columns: Sequence[str]
 ) -> set[str]:
-    """Return the `columns` that hold no label and no possible feature. Without `features`, any column is possible."""
+    """Return the `columns` that are neither labels nor features.
+
+    If `features` is empty, every column that is not `excluded` counts as a feature.
+    """
     spellings = zip(columns, match_column_name_case(columns, excluded, False), strict=True)
     others = {column for column, spelled in spellings if features or spelled in excluded}
     fields = [name for name in excluded if "." in name and name not in columns]  # whose struct is needed to find them

@@ -49,7 +49,10 @@ class RowCost:
         return self.is_pretrained or self.operations >= EXPENSIVE_OPERATIONS
 
     def estimate_operations(self, rows: int, chars: float) -> float:
-        """Estimate the operations to score `rows` rows. `chars` is their total text length, with `fixed_chars` each."""
+        """Estimate the operation count for scoring `rows` rows.
+
+        `chars` is the total length of their texts, plus `fixed_chars` for each row.
+        """
         short_chars = self.fixed_chars + TOKEN_CHARS * SHORT_TEXT_TOKENS
         return self.operations * (chars / short_chars if self.text_chars else rows)
 

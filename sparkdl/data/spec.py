@@ -82,7 +82,7 @@ class _InferredTaskName(str):
 
 
 class _NamedTaskName(_InferredTaskName):
-    """Marks a `DataSpec.task` that the user has named, and that has already set `target`."""
+    """A string type that marks `DataSpec.task` as set explicitly by the user, and as already applied to `target`."""
 
 
 class _StoredOptions(NamedTuple):
@@ -107,7 +107,7 @@ class DataSpec:
 
     Wherever several values are expected, any iterable or a single value is accepted. A fit may choose
     `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb`, `defaults_version` and the
-    scaling if they are omitted, so an omitted argument equals no explicit value and is not printed.
+    scaling if they are omitted. An omitted argument therefore differs from every explicit value, and is not printed.
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
@@ -122,7 +122,7 @@ class DataSpec:
         spaced_tags: Whether spaces separate the tags in a string without "|", ";" or ",". By default, `fit` detects it.
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "tagging",
             "text_pairs", "generation", "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It
-            selects the default loss. The first two yield to the task that a loss implies.
+            selects the default loss. If a loss implies a task, that task overrides "classification" and "regression".
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -376,7 +376,7 @@ class DataSpec:
 
     @property
     def declares_classification(self) -> bool:
-        """Whether the user has named the task "classification", the default. A stored spec does not record that."""
+        """Whether the user explicitly chose the default task, "classification". Saved specs do not record this."""
         return self.task == "classification" and isinstance(self.task, _NamedTaskName)
 
     @property

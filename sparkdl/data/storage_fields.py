@@ -112,7 +112,7 @@ class StorageField:
 def choose_array_column_storage(
     columns: tuple[str, ...], arrow_type: pa.DataType, shape: Shape | None, training_dtype: str, is_label: bool = False
 ) -> StorageField:
-    """Choose the storage dtype and shape of a list or vector column. `training_dtype` is the training dtype."""
+    """Return the `StorageField` of a list or vector column. Raise DataError if its elements or nesting are invalid."""
     if is_ml_vector_type(arrow_type):
         return StorageField(columns, "vector", training_dtype, shape)
     depth, element = unnest(arrow_type)

@@ -95,7 +95,10 @@ def load_retraining_config(config: Config | str | os.PathLike[str]) -> Config:
 
 
 def use_registered_base(config: Config) -> Config:
-    """Resolve a pretrained `model.name` from the registry's production or latest version. Start Spark first."""
+    """Return `config` with a pretrained `model.name` resolved from the registry's production or latest version.
+
+    Call this only after Spark has started.
+    """
     if config.registry is None or not names_pretrained_model(config.model.name):
         return config
     registry = Registry.at(config.registry.path, config.registry.name)

@@ -21,7 +21,7 @@ MIN_LOG_RATIO = 5.0  # of the likelihoods
 
 @dataclass
 class RawInputCheck:
-    """Warns once if a network's inputs look like raw features with `mean` and `std`, instead of standardized ones."""
+    """Warns once if a network's inputs look unstandardized, judging by the raw features' `mean` and `std`."""
 
     mean: Array
     std: Array

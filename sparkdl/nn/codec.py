@@ -27,7 +27,7 @@ CustomClasses = Mapping[str, type] | Iterable[type]
 
 
 def _register(*paths: str) -> LazyRegistry[type[Any]]:
-    """Name the classes at these paths, "module:Class" within `sparkdl.nn`. Each is imported when it is first used."""
+    """Build a lazy registry of the classes at `paths`, which are "module:Class" names within `sparkdl.nn`."""
     return LazyRegistry({to_snake_case(path.partition(":")[2]): f"sparkdl.nn.{path}" for path in paths})
 
 

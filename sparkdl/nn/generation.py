@@ -32,10 +32,11 @@ def generate_tokens(
     *,
     copies: Sequence[int] | None = None,
 ) -> list[list[int]]:
-    """Continue each prompt until one of the `stops`, which is included, `limit` tokens, or the last position.
+    """Generate the token IDs of an answer for each prompt.
 
-    With a positive `temperature`, a prompt's draws depend on the seed, the prompt and the number of its earlier copies.
-    `copies` has those numbers if the prompts are only a part of the data.
+    An answer ends with a token in `stops`, after `limit` tokens, or at the network's maximum length. With a positive
+    `temperature`, sampling depends only on the seed, the prompt and the number of identical prompts before it. Pass
+    those numbers as `copies` if the prompts are only a part of the data.
     """
     counts = Counter[tuple[int, ...]]()
     rngs = []

@@ -351,9 +351,9 @@ class Layer(ABC):
         return ()
 
     def transpose_linear_weights(self, min_dim: int, *, p: Params | None = None) -> tuple[Layer, Collection[str]]:
-        """Return an equal network for inference, and the weights that it stores with the outputs last.
+        """Return an equivalent network for inference, and the names of its weights that have the output axis last.
 
-        With the parameters p, these include the filters that are faster in int8.
+        If the parameters `p` are given, the names include the convolution filters that run faster in int8.
 
         :meta private:
         """

@@ -49,7 +49,7 @@ class FrozenParameters(Mapping[str, Any]):
 
     @property
     def exact(self) -> FrozenParameters:
-        """The values before they were quantized for training, which the trained model keeps."""
+        """The parameter values before any quantization for training. The trained model stores these values."""
         return self
 
     def __getitem__(self, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""The decision to prepare a network for scoring, and the cache of the result."""
+"""Optimization of a network for inference, by fusing layers and packing weights, with a cache of the result."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ MAX_FLOATS = 1 << 26  # a larger network is not copied; its wide products gain l
 
 
 def has_fusable_products(net: Layer, in_shape: Shape) -> bool:
-    """Return whether a network is imported or convolutional. The other layers already fuse their own operations."""
+    """Return whether a network has imported or Conv2D layers, the only ones that gain from fusion for inference."""
     return any(layer.is_imported or type(layer) is Conv2D for layer, _ in iter_layers(net, in_shape))
 
 
 class Preparation:
-    """Prepares a network for scoring if that is faster, and keeps the result until the weights change."""
+    """Optimizes a network for inference if that is faster, and caches the result until the weights change."""
 
     def __init__(self, net: Layer, in_shape: Shape) -> None:
         self._net = net
@@ -48,7 +48,10 @@ class Preparation:
 
     @contextmanager
     def use(self, p: Params, weights: Collection[Any], *, is_wanted: bool = True) -> Iterator[Layer]:
-        """Provide the network to run with the parameters p, which consist of `weights` or their views."""
+        """Yield the network to run with the parameters `p`: the optimized one if wanted and faster, else the original.
+
+        `p` must consist of the arrays in `weights`, or of views of them.
+        """
         floats = [W for W in weights if not isinstance(W, Int8Matrix)]
         is_prepared = is_wanted and self._gains(weights, sum(W.size for W in floats))
         with isolate_rows(weights, always=is_prepared):

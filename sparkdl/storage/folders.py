@@ -133,7 +133,7 @@ def _match_temporary_folder_name(folder_name: str, candidate_name: str) -> re.Ma
 
 
 def move_into_place(files: Files, staging: str, path: str, pinned: Mapping[str, FileInfo] | None = None) -> None:
-    """Rename `staging` to `path`, and delete what was there. It stays if the rename fails.
+    """Rename `staging` to `path`, replacing its contents. If the rename fails, the old contents are restored.
 
     Raises:
         ConflictError: If `pinned` is given, and `path` no longer has exactly those files.
@@ -160,7 +160,7 @@ def move_into_place(files: Files, staging: str, path: str, pinned: Mapping[str, 
 
 
 def _restore(files: Files, backup: str, path: str) -> None:
-    """Move a backup to its path again. If another writer has recreated the path, keep its files too."""
+    """Move a backup back to `path`. If another writer has recreated `path`, keep that writer's files too."""
     if not files.exists(path):
         files.rename(backup, path)
         return

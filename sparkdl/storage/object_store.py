@@ -40,7 +40,7 @@ class ObjectStoreFiles:
             return int(self._store.head(self._to_object_key(path))["size"])
 
     def stat(self, path: str) -> FileInfo:
-        """Describe one object, with an empty name."""
+        """Return the `FileInfo` of one object. Its `name` is empty."""
         with _convert_to_os_errors(path):
             return _describe_object("", self._store.head(self._to_object_key(path)))
 

@@ -1,4 +1,7 @@
-"""Detection of other writers: pin the files that a job reads or will replace, and verify them before it commits."""
+"""Detection of concurrent writers.
+
+A job first records ("pins") the files that it reads or will replace, and checks them again before it commits.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,10 @@ def require_unchanged(
 
 @contextmanager
 def blame_other_writers(check: Callable[[str], None]) -> Iterator[None]:
-    """Replace the block's error with the conflict that may have caused it, such as a file that a compaction deleted.
+    """Re-raise an error in the `with` block as ConflictError if a concurrent writer may have caused it.
 
-    `check` receives the error's traceback, and raises ConflictError if it finds a change.
+    An example is a file that a compaction deleted. `check` receives the error's traceback, and raises ConflictError if
+    it finds a change.
     """
     try:
         yield
@@ -53,15 +57,15 @@ def blame_other_writers(check: Callable[[str], None]) -> Iterator[None]:
 
 
 def is_visible(name: str) -> bool:
-    """Return whether readers see the file or folder with this relative path."""
+    """Return whether no component of a relative path is hidden, so that data readers include the file."""
     return not any(map(is_hidden, name.split("/")))
 
 
 def pin_files(files: Files, path: str, *, select: Callable[[str], bool] = is_visible) -> dict[str, FileInfo]:
-    """Map the relative path of each file below `path` to its identity.
+    """Return the `FileInfo` of each file below `path` by relative path, so that later changes can be detected.
 
-    A single file has the name "", and a missing path has no files. `select` must accept the relative paths of a file
-    and of its parent folders.
+    If `path` is a file, its key is "". A missing path gives an empty dict. A file is included only if `select` accepts
+    its relative path and those of its parent folders.
     """
     with suppress(FileNotFoundError, NotADirectoryError):
         found = list(files.walk(path) if hasattr(files, "walk") else _walk_local_files(to_local_path(path), "", select))
@@ -72,15 +76,18 @@ def pin_files(files: Files, path: str, *, select: Callable[[str], bool] = is_vis
 
 
 def pin_replaced_files(files: Files, path: str) -> dict[str, FileInfo]:
-    """Pin all that replacing `path` would delete. Hidden files count, because other writers stage their rows so."""
+    """Return the `FileInfo` of each file that replacing `path` would delete, by relative path.
+
+    Hidden files are included, because other writers stage their rows in hidden files.
+    """
     return pin_files(files, path, select=lambda name: not re.fullmatch(SYSTEM_FILE, name.rpartition("/")[2]))
 
 
 def tag_local_file(status: os.stat_result) -> str:
-    """Return a text that changes whenever a local file is written or replaced, even if its times are copied.
+    """Return a version tag that changes whenever a local file is written or replaced, even if its times are preserved.
 
-    It does not survive a copy, so it is not for stored digests. Inode numbers would not do, because a rewrite keeps
-    them, and FUSE and SMB mounts renumber unchanged files.
+    Copying a file changes its tag, so the tag must not be part of stored digests. Inode numbers are unsuitable, because
+    a rewrite keeps them, and FUSE and SMB mounts renumber unchanged files.
     """
     return f"{status.st_mtime_ns} {status.st_ctime_ns}"
 

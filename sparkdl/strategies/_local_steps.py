@@ -105,7 +105,7 @@ def keep_stored_embedding_updates(task: FitSpec) -> FitSpec:
 
 
 def describe_replicas(traits: StrategyTraits) -> StrategyTraits:
-    """Return the traits of a strategy whose workers train copies of the model, and rarely exchange them."""
+    """Return `traits` adjusted for a strategy whose workers train separate model replicas and rarely synchronize."""
     return traits._replace(is_resizable=True, has_local_updates=True, exchange="rare", state="replicated")
 
 

@@ -23,8 +23,9 @@ class StrategyTraits(NamedTuple):
         has_local_updates: Whether an update can come from the rows of only some workers, whose shards must then be
             random samples.
         exchange: Whether the workers combine their results among themselves or on the driver at every step, or rarely.
-        state: Where the weights and the optimizer state are. "driver" has both. With "replicated" every worker has
-            both, and with "one_optimizer" only the weights. Both are "shared" in memory or "partitioned" among workers.
+        state: Where the weights and the optimizer state are kept. "driver" keeps both on the driver, and "replicated"
+            on every worker. "one_optimizer" replicates only the weights. "shared" keeps both in shared memory, and
+            "partitioned" divides both among the workers.
         microbatches: Into how many parts each worker divides its minibatch, or 0 if that is not set.
         adapt_task: Returns the fit as the strategy runs it.
         check: Raises ConfigError if the strategy cannot run a fit on a number of workers.

@@ -203,9 +203,10 @@ class FitSpec:
         schedule: Learning rate schedule.
         teacher: Teacher model for knowledge distillation.
         has_default_optimizer: Whether the defaults chose the optimizer, so that a strategy may adapt it.
-        is_divisible: Whether the threads of a worker may each take a part of its rows through the network.
+        is_divisible: Whether the threads of a worker may split its minibatch and run the parts separately.
         divisor: Gives the number by which the gradient sums of a step are divided.
-        step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
+        step_offset: Subtracted from the step count in the learning rate schedule. It is nonzero if a resumed run's
+            earlier epochs had a different number of steps.
         update_settings: The learning rate and the batch size for retraining, if that uses another optimizer.
         shared_rows: Whether the workers share the rows of each minibatch, to divide them by tokens. None until
             training begins.
@@ -273,13 +274,16 @@ class FitSpec:
 
     @property
     def evaluated_counts(self) -> tuple[int, ...]:
-        """The rows of each shard that an epoch evaluates. Without validation rows, functions get the training rows."""
+        """The number of rows of each shard that are evaluated after an epoch.
+
+        These are the validation rows. If there are none, metric functions are evaluated on the training rows.
+        """
         info = self.info
         return info.train_counts if self.metrics.function_metrics and not info.valid_rows else info.valid_counts
 
     @cached_property
     def evaluation_metrics(self) -> MetricSet:
-        """The metrics of the evaluation after an epoch. Unlike those of a training step, they include the functions."""
+        """The metrics for the evaluation after an epoch. Unlike the training metrics, they include metric functions."""
         return replace(self.metrics, rows=sum(self.evaluated_counts))
 
     @property

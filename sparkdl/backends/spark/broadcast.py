@@ -121,8 +121,8 @@ def broadcast_cached(spark: SparkSession, value: T, *, owner: object = None) -> 
     """Broadcast a value to Spark tasks, reusing an earlier broadcast with the same content. No cleanup is needed.
 
     This keeps a streaming query that scores every batch from filling the driver's disk with model copies. A value stays
-    cached until `MAX_KEPT` newer ones have been shared, or until `owner` is garbage. Classic Spark then removes the
-    value once no query refers to it.
+    cached until `MAX_KEPT` newer ones have been shared, or until `owner` is garbage collected. Classic Spark then
+    removes the value once no query refers to it.
     """
     session: Any = spark  # a Connect session has an id but no SparkContext
     key = session._session_id if is_connect_session(spark) else session.sparkContext.applicationId, hash_content(value)
@@ -141,14 +141,17 @@ def broadcast_cached(spark: SparkSession, value: T, *, owner: object = None) -> 
 
 
 def _forget(key: tuple[str, str]) -> None:
-    """Drop a value from the driver's cache, and from those of the workers. A finalizer may call this at any time."""
+    """Evict a broadcast value from the driver's cache and the workers' caches. Safe to call from a finalizer."""
     shared = _driver_cache.pop(key, None)
     if isinstance(shared, BroadcastValue) and shared._key is not None:
         _destroyed.append(shared._key)
 
 
 def _broadcast(spark: SparkSession, value: Any, nbytes: int) -> Broadcast[Any]:
-    """Broadcast a value of `nbytes`. The heap of the driver, and that of each executor, must hold all of them."""
+    """Broadcast a value of `nbytes` bytes. Warn if it may exceed the executors' heap.
+
+    Raises TrainingError if the driver's heap is too small.
+    """
     context = spark.sparkContext
     needed = f"{math.ceil(nbytes / HEAP_SHARE / 2**30)}g"
     if nbytes > LARGE_BYTES and not context._jsc.sc().isLocal():
@@ -171,7 +174,10 @@ def _broadcast(spark: SparkSession, value: Any, nbytes: int) -> Broadcast[Any]:
 
 
 def _delete_file_when_unused(broadcast: Broadcast[Any]) -> None:
-    """Make the JVM delete the driver's file of a broadcast once that is garbage. Spark deletes only its copies."""
+    """Make the JVM delete a broadcast's temporary file on the driver once the broadcast is garbage collected.
+
+    Spark itself deletes only its copies of that file.
+    """
     internals: Any = broadcast
     gateway = internals._sc._gateway
     java = gateway.jvm.java

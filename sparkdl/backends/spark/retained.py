@@ -64,7 +64,7 @@ class _JoinedValue:
 
 
 def share_remainder(value: Any, scopes: Sequence[RetainedArrays], share: Share) -> BroadcastRef[Any]:
-    """Broadcast a value with references in place of its retained arrays. The first scope with an array sends it."""
+    """Broadcast a value, replacing each array that one of `scopes` retains with a reference to its own broadcast."""
     parts = _split(value)
     missing = {_identify(part): part for part in parts}
     places: dict[tuple[int, int], tuple[int, int]] = {}

@@ -38,13 +38,16 @@ def parse_chat(text: str) -> list[Message] | None:
 
 
 def awaits_answer(chat: list[Message]) -> bool:
-    """Return whether a chat is a question to the assistant, as opposed to a transcript that a prompt quotes."""
+    """Return whether a chat has only known roles and does not end with an assistant message.
+
+    Such a chat is a request to answer. Any other chat may be a transcript that a prompt quotes.
+    """
     roles = list(map(_read_role, chat))
     return roles[-1] != "assistant" and all(role in (*ROLES, *TOOL_ROLES) for role in roles)
 
 
 def advise_on_preference_pairs(names: Sequence[str]) -> str:
-    """Return the call that learns the chosen answers of a table with these columns, or say that there is none."""
+    """Return advice on which `label` and `features` train on the "chosen" answers of a preference dataset."""
     answers = (name for name in names if re.split("[._]", name.lower())[0] == "chosen")
     chosen = min(answers, key=lambda name: (not re.search("(?i)(chosen|value|content|response|messages)$", name), name))
     prompts = [name for usual in (*PROMPT_NAMES, *CHAT_NAMES) for name in names if name.lower() == usual]
@@ -92,7 +95,10 @@ def read_prompt(value: Any, *, is_verbatim: bool = False) -> list[Message]:
 
 
 def join_chat(value: Any, answers: list[Any], *, is_verbatim: bool = False) -> list[Message]:
-    """Concatenate the messages of a prompt and its answers. Unless `is_verbatim`, drop their copy of the prompt."""
+    """Concatenate a prompt and its answers into one list of chat messages.
+
+    If the answers begin by repeating the prompt, the repetition is dropped unless `is_verbatim` is set.
+    """
     prompt = read_prompt(value, is_verbatim=is_verbatim)
     if is_verbatim:
         return prompt + [message for each in answers for message in _read_messages(each, "assistant", is_verbatim)]

@@ -1,4 +1,4 @@
-"""The names of numbered tags, which Hugging Face's `datasets` stores in the metadata of Parquet and Arrow data."""
+"""Reading the names of tag IDs, which Hugging Face's `datasets` stores in Parquet and Arrow metadata."""
 
 from __future__ import annotations
 

@@ -328,7 +328,7 @@ class CsvJsonReader:
         return layout
 
     def select_columns(self, names: Sequence[str]) -> set[str]:
-        """Return those of a file's columns that the caller needs, and whose types must therefore be unambiguous."""
+        """Return the columns among `names` that the caller uses. Only these columns need an unambiguous type."""
         selected = set(names if self.columns is None else select_sources(names, self.columns))
         return selected.difference(self._unused(names)) if self._unused else selected
 

@@ -122,7 +122,7 @@ class LabelKind(ABC):
         return None
 
     def list_row_labels(self, spec: DataSpec) -> tuple[str, ...]:
-        """List the columns in which a missing value or `spec.unlabelled` leaves the whole row without a label."""
+        """List the label columns in which a missing value or `spec.unlabelled` makes the whole row unlabeled."""
         return spec.label_columns
 
     def inherit(self, spec: DataSpec, trained: DataSpec) -> DataSpec:

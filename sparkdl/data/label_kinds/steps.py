@@ -59,8 +59,8 @@ class Steps(Positions):
     def add_names(self, spec: DataSpec, known: LabelMap | None, read_schema: Callable[[str], pa.Schema]) -> DataSpec:
         """Return `spec` with `tag_names` from the label column's Hugging Face metadata, if those names are usable.
 
-        A new model takes only the names of entity tags, and a model trained on tag IDs keeps the IDs. The same names
-        in another order replace those of `spec`, because each file may number its tags differently.
+        A new model accepts only entity tags, such as B-PER. A model that was trained on tag IDs ignores the names. If
+        the file has the spec's names in another order, the file's order is used.
         """
         if known is not None and known.type is not str:
             return spec

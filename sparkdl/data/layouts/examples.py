@@ -102,7 +102,10 @@ def list_examples(
 
 
 def _review_look_alikes(listing: Listing, labels: Mapping[str, str], info: DataInfo | None) -> set[str]:
-    """Warn a new model of examples that may be masks. Return those whose class a trained model lacks, to skip them."""
+    """Return the mask-like images to skip because their label is not a class of the trained model `info`.
+
+    Without a trained model, only warn about such images and return an empty set.
+    """
     look_alikes = listing.masks_and_look_alikes[1]
     if info is not None:
         classes = set(map(str, info.classes))
@@ -170,9 +173,10 @@ def can_train(listing: Listing, spec: DataSpec | None, info: DataInfo | None, ex
 
 
 def list_telling_columns(spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]) -> set[str]:
-    """Return the requested column names by which `detect_contents` tells documents from tables.
+    """Return the requested column names, which `detect_contents` uses to distinguish documents from tables.
 
-    For a trained model with one feature, custom names give an empty set, because documents can take any column name.
+    Return an empty set for a trained model with one feature and custom column names, because a folder of documents can
+    supply a column of any name.
     """
     columns = _list_columns(spec, info, expected)
     may_rename = info is not None and len(info.spec.features) == 1

@@ -157,7 +157,7 @@ class ImagesBesideMasks:
         return Match(description, self._weigh(listing, folders, labels), MASK, labels, splits)
 
     def _weigh(self, listing: Listing, folders: Mapping[str, list[str]], labels: Mapping[str, str]) -> int:
-        """Return the match strength: 2, or 0 if the paired folders may be classes and hold a minority of the images."""
+        """Return the priority of this layout's match: 2, or 0 if the image folders may be class folders instead."""
         paired = {name for name, paths in folders.items() if not labels.keys().isdisjoint(paths)}
         others = [name for name in folders.keys() - paired if not (names_masks(name) or find_split(name))]
         has_most = sum(len(folders[name]) for name in paired) > sum(len(folders[name]) for name in others)
@@ -206,7 +206,10 @@ class ImagesBesideMasks:
         return labels
 
     def _pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
-        """Map images to masks with the same stem, or else the same without image and mask keywords, _L and _P."""
+        """Map each image path to the mask with the same file stem.
+
+        Without an exact match, image and mask keywords and the suffixes _L and _P are ignored.
+        """
         exact = {get_stem(path): path for path in masks}
         loose = {remove_roles(re.sub("_[LP]$", "", stem)): path for stem, path in exact.items()}
         pairs = {path: exact.get(get_stem(path)) or loose.get(remove_roles(get_stem(path))) for path in images}
@@ -240,10 +243,10 @@ class TableBesideImages:
         return [[(files.paths or {}).get(name, name) for name in names] for files, names in found if files]
 
     def _weigh(self, table: str, sample: Mapping[str, list[str]], files: Sequence[list[str]]) -> int:
-        """Return the table's match strength, where class folders have 1.
+        """Return the priority of the table's match. For comparison, a match of class folders has the priority 1.
 
-        It is 3 if the table names masks, and 0 if a column only repeats the images' folders. Otherwise it is 1 if the
-        table's path contains "train" or "label", and else 0.
+        The first rule that applies decides: 3 if the table names masks, 0 if a column only repeats the images' folder
+        names, 1 if the table's path contains "train" or "label", and otherwise 0.
         """
         if len(files) > 1 and any(names_masks(paths[0]) for paths in files):
             return 3
@@ -302,7 +305,10 @@ def choose_layout(listing: Listing, label: str | None = None, *, reads_tables: b
 
 
 def _find_rival_of_masks(listing: Listing, match: Match) -> str | None:
-    """Return an unmatched folder that may also hold the masks: one lossless file per image, as DRIVE's 1st_manual."""
+    """Return an unused folder that could hold the masks instead of the matched folder, or None.
+
+    Such a folder is a sibling of an image folder and has one lossless file per image.
+    """
     if match.label != MASK:
         return None
     masks = Counter(map(posixpath.dirname, match.labels.values()))

@@ -20,7 +20,7 @@ Types = dict[str, T.DataType]
 
 
 class _Object(T.DataType):
-    """The type of dicts or Rows while their fields are collected."""
+    """A provisional struct type for dicts or Rows, used while their fields are still being inferred."""
 
     def __init__(self, members: Types, is_dict: bool) -> None:
         self.members = members
@@ -31,13 +31,14 @@ class _Object(T.DataType):
 
 
 class _Mixed(T.DataType):
-    """The type of unused values that fit no other. They become text, as in `spark.read.json`."""
+    """The type of an unused column with incompatible values. It becomes a string, as in `spark.read.json`."""
 
 
 class RddTypes:
-    """Finds a type for each column.
+    """Infers the Spark SQL type of each column of an RDD.
 
-    `used` names the columns and the fields that a model reads, and None means all but the `excluded` ones.
+    `used` names the columns and struct fields that the model reads, which must have consistent types. If it is None,
+    the model reads all columns except the `excluded` ones.
     """
 
     def __init__(self, used: Collection[str] | None, excluded: Collection[str] = ()) -> None:
@@ -65,12 +66,15 @@ class RddTypes:
             ) from None
 
     def widen(self, types: Types, more: Types, prefix: str = "") -> None:
-        """Widen `types` to hold the values of `more` too, in place."""
+        """Merge the column types `more` into `types` in place, widening each type to hold the values of both."""
         for name, kind in more.items():
             types[name] = self._merge(prefix + name, types.get(name, kind), kind)
 
     def finish(self, name: str, kind: T.DataType) -> T.DataType:
-        """Return the type for Spark. Dicts become structs, except that unused ones with one value type become maps."""
+        """Convert an inferred type to its final Spark SQL type.
+
+        Dicts become structs. Dicts that the model does not read become maps if all their values have one type.
+        """
         if isinstance(kind, T.ArrayType):
             return T.ArrayType(self.finish(name, kind.elementType))
         if isinstance(kind, T.MapType):
@@ -91,7 +95,7 @@ class RddTypes:
         return reduce(partial(self._merge, name), kinds, unknown)
 
     def _merge(self, name: str, a: T.DataType, b: T.DataType) -> T.DataType:
-        """Return a type that holds the values of both. It may be `a`, modified."""
+        """Return a type that can hold the values of both `a` and `b`. This may modify and return `a`."""
         if a == b or isinstance(b, T.NullType):
             return a
         if isinstance(a, T.NullType):

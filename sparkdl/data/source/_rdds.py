@@ -42,9 +42,11 @@ _TO_STANDARD_TYPE: dict[type, Callable[[Any], Any]] = {
 
 
 def convert_rdd(rdd: RDD[Any], spec: DataSpec | None, *, all_except: Collection[str] | None = None) -> DataFrame:
-    """Convert an RDD. A vector and a label without names get those in `spec`, or else "features" and "label".
+    """Convert an RDD to a DataFrame, inferring the column types from all rows.
 
-    With `all_except`, the features are not chosen yet, so every other column counts as used.
+    Unnamed vectors and labels get the column names in `spec`, or "features" and "label" without a spec. Pass
+    `all_except` if the features are not chosen yet. Every column that it does not list must then have a consistent
+    type.
 
     Raises:
         DataError: If the RDD is empty, an element is unsupported, or a column that `spec` uses mixes types other
@@ -71,7 +73,7 @@ def convert_rdd(rdd: RDD[Any], spec: DataSpec | None, *, all_except: Collection[
 
 
 def _name_columns(spec: DataSpec | None) -> tuple[list[str], str]:
-    """Return the feature columns, and the name for the label of a pair."""
+    """Return the feature column names and the label column name for RDD elements without field names."""
     if spec is None:
         return ["features"], "label"
     features = list_feature_columns(spec)
@@ -122,7 +124,7 @@ def _is_vector(value: Any) -> bool:
 
 
 def _to_python(value: Any) -> Any:
-    """Convert NumPy scalars to Python's, and arrays and plain tuples to lists, since Spark takes no others."""
+    """Convert NumPy scalars to Python scalars, and arrays and plain tuples to lists, which Spark accepts."""
     if type(value) in _TO_STANDARD_TYPE:
         return value
     if hasattr(value, "asML"):  # the default model and Spark ML take no pyspark.mllib vectors
@@ -141,7 +143,7 @@ def _to_python(value: Any) -> Any:
 
 
 def _to_standard_scalar(value: Any) -> Any:
-    """Convert an instance of a subclass to its standard type, and the missing values of pandas to None."""
+    """Convert an instance of a scalar type's subclass to the standard type, and pandas missing values to None."""
     if type(value).__name__ in ("NaTType", "NAType"):
         return None
     for base in type(value).__mro__:
@@ -151,7 +153,10 @@ def _to_standard_scalar(value: Any) -> Any:
 
 
 def _infer_partition_types(records: Iterable[Record], inference: RddTypes | None = None) -> Iterator[Types | DataError]:
-    """Yield the types of a partition, or its error, which Spark would retry and wrap in a Java stack trace."""
+    """Yield the column types of one partition.
+
+    A DataError is yielded instead of raised, because Spark would retry the task and add a Java stack trace.
+    """
     inference = inference or RddTypes(None)
     types: Types = {}
     try:

@@ -49,7 +49,7 @@ def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def name_labels(y: Any) -> list[str]:
-    """Return the column names for the labels `y`: their own, or else one for each column of a matrix."""
+    """Return the column names for the labels `y`: those of a DataFrame or named Series, or else generated names."""
     if hasattr(y, "columns"):
         return [name if isinstance(name, str) else f"{LABEL}_{name}" for name in y.columns]
     if isinstance(getattr(y, "name", None), str) and y.name:
@@ -63,7 +63,9 @@ def name_labels(y: Any) -> list[str]:
 
 
 def convert_array_pair(pair: tuple[Any, Any], spec: DataSpec) -> pa.Table:
-    """Join features and labels by position. Arrays get the column names of `spec`, and a frame `x` keeps its own.
+    """Combine a (features, labels) pair into one Arrow table, matching rows by position.
+
+    Arrays get the column names in `spec`. A DataFrame of features keeps its own column names.
 
     Raises:
         DataError: If the shapes of the arrays do not suit each other or `spec`.
@@ -90,13 +92,16 @@ def convert_unlabeled_array(data: Any, spec: DataSpec) -> Any:
 
 
 def list_feature_columns(spec: DataSpec) -> list[str]:
-    """Return the columns that hold the features, with a vector in place of its entries."""
+    """Return the names of the input columns that hold the features. Named vector entries map to their vector column."""
     sources = {entry: name for name, entries in spec.entries.items() for entry in entries}
     return list(dict.fromkeys(sources.get(name, name) for name in spec.features))
 
 
 def convert_features(x: Any, names: list[str]) -> pa.Table:
-    """Convert a frame, an array or a SciPy sparse matrix. An array fills one column of `names`, or one per entry."""
+    """Convert a DataFrame, an array or a SciPy sparse matrix of features to an Arrow table.
+
+    An array becomes a single column if `names` has one name, and otherwise one column per name.
+    """
     if hasattr(x, "columns"):
         return to_arrow_table(x) if hasattr(x, "loc") else pa.table(x)
     if not hasattr(x, "tocsr"):
@@ -131,7 +136,7 @@ def _split_columns(name: str, values: Array, columns: list[str]) -> dict[str, pa
 
 
 def _to_column(name: str, values: Array) -> pa.ChunkedArray:
-    """Convert an array (N, ...) to N scalars or nested lists."""
+    """Convert an array (N, ...) to an Arrow column of N scalars or nested lists."""
     try:
         if values.ndim == 1:
             return pa.table({name: pa.array(values, from_pandas=True)})[name]

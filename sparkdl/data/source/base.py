@@ -32,9 +32,10 @@ Broadcast = Callable[[Any, Any], Any]  # (Spark session, value) -> a small refer
 
 @dataclass(eq=False, repr=False)
 class Source(ABC):
-    """Rows on Spark, in files or in memory. `open_source` creates one, and each method reads only the named columns.
+    """The input data of a fit or an evaluation: a Spark DataFrame, local files, or a table in memory.
 
-    Text files and pandas columns get their types from their use, so `select` or `open_candidates` precedes any reading.
+    Create one with `open_source`. Each method reads only the columns that it is given. Call `select` or
+    `open_candidates` before reading, because the types of text-file and pandas columns depend on how they are used.
 
     Attributes:
         data: The user's object or its conversion, as a `Task` receives it.
@@ -63,33 +64,33 @@ class Source(ABC):
 
     @abstractmethod
     def match_columns(self, names: Sequence[str]) -> Source:
-        """Return a source whose `data` has these columns under these names. Local data gets them when it is read."""
+        """Return a source whose matching columns are renamed to `names`. Local data is renamed when it is read."""
 
     @abstractmethod
     def select(
         self, spec: DataSpec, info: DataInfo | None = None, *, like: Source | None = None, names: Sequence[str] = ()
     ) -> Source:
-        """Open the columns of `spec`, or only `names`, which may be absent.
+        """Return a source that reads the columns of `spec`, or only `names` if given. Missing `names` are allowed.
 
-        The types and the reader options follow the model that `info` describes, or the training rows `like`.
+        Column types and reader options follow the trained model's `info`, or the training source `like`.
         """
 
     @abstractmethod
     def open_candidates(
         self, draft: DataSpec, features: Sequence[str], excluded: Sequence[str], tags: TagRequest | None
     ) -> Source:
-        """Open the labels of `draft` and the columns that may be features, before their use is known.
+        """Return a source that reads the label columns of the provisional spec `draft` and all candidate features.
 
-        `tags` is given if the label may hold word tags. A file with one word per line is then read as sentences.
+        Pass `tags` if the label may hold one tag per word. CoNLL-style files are then read as sentences.
         """
 
     @abstractmethod
     def read_columns(self, names: Sequence[str]) -> Any:
-        """Return those of the named columns that exist, as a Spark DataFrame or an Arrow table."""
+        """Return the named columns as a Spark DataFrame or an Arrow table, skipping names that do not exist."""
 
     @abstractmethod
     def read_for(self, infos: Sequence[DataInfo]) -> Any:
-        """Return the columns that several models evaluate, as a Spark DataFrame or an Arrow table."""
+        """Return the columns needed to evaluate all models in `infos`, as a Spark DataFrame or an Arrow table."""
 
     @property
     def column_names(self) -> list[str]:
@@ -98,11 +99,11 @@ class Source(ABC):
 
     @property
     def schema(self) -> pa.Schema:
-        """The opened columns. One that Arrow cannot represent has the null type."""
+        """The Arrow schema of the selected columns. A column that Arrow cannot represent has the null type."""
         return pa.schema(map(self._get_field, range(len(self.column_names))))
 
     def get_fields(self, names: Sequence[str]) -> list[pa.Field]:
-        """Return the fields of those named columns that occur exactly once."""
+        """Return the Arrow fields of the named columns, skipping missing and duplicated names."""
         counts = Counter(self.column_names)
         positions = {name: i for i, name in enumerate(self.column_names)}
         return [self._get_field(positions[name]) for name in names if counts[name] == 1]
@@ -137,7 +138,7 @@ class Source(ABC):
 
     @abstractmethod
     def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
-        """Return the first value of each named column that is not null, as a Python object."""
+        """Return a sample value of each named column as a Python object, skipping nulls."""
 
     @abstractmethod
     def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
@@ -159,7 +160,10 @@ class Source(ABC):
     def examine_strings(
         self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
     ) -> dict[str, Findings]:
-        """Find out which number and time formats fit all rows of string columns, some of which have `units`."""
+        """Check which number and time formats parse all rows of the named string columns.
+
+        `units` maps column names to the unit that their numbers carry. Return the findings by column name.
+        """
 
     @abstractmethod
     def iterate_distinct(self, names: Sequence[str], most: int, *, flattens: bool = False) -> Iterator[list[Any]]:
@@ -170,7 +174,7 @@ class Source(ABC):
 
     @abstractmethod
     def count_rows(self, names: Sequence[str] = ()) -> int:
-        """Count the rows, valid or not. Files are counted by reading the columns `names`, or else all opened ones."""
+        """Count all rows, even invalid ones. For files, this reads the columns `names`, or all selected columns."""
 
     @abstractmethod
     def drop_null_rows(self, names: Sequence[str]) -> Any:
@@ -186,14 +190,17 @@ class Source(ABC):
 
     @abstractmethod
     def count_evaluation_tasks(self, info: DataInfo, row_operations: int) -> int:
-        """Return how many tasks pay for running a network with `row_operations` on each row."""
+        """Return the number of tasks worth using to evaluate a network that costs `row_operations` per row."""
 
     @abstractmethod
     def create_counter(self, title: str, spec: DataSpec, encoders: int) -> RowCounter:
         """Create a progress counter for embedding the training and validation rows."""
 
     def measure_lengths(self, spec: DataSpec, name: str) -> tuple[int, int]:
-        """Return the least and the greatest length of a column's lists in the training and validation rows, or 0."""
+        """Return the minimum and maximum length of a column's lists in the training and validation rows.
+
+        Return (0, 0) if the column has no lists.
+        """
         lengths = [n for split in self._open_splits(spec) for n in split._find_extreme_lengths(name) if n is not None]
         return min(lengths, default=0), max(lengths, default=0)
 
@@ -225,7 +232,10 @@ class Source(ABC):
     def _open_writer(
         self, placement: Placement, valid: Source | None, broadcast: Broadcast
     ) -> AbstractContextManager[Callable[..., Any]]:
-        """Provide a function that writes the shards for a spec, and may be called again with corrections."""
+        """Return a context manager that yields a function to write the shards for a data spec.
+
+        The function may be called again with a corrected spec.
+        """
 
     def _find_label_format(self, spec: DataSpec) -> str:
         """Return the number format of the label in the files that are read, or else in the model's training data."""

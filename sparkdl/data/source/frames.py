@@ -45,7 +45,7 @@ def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
 
 
 def is_rdd(data: object) -> bool:
-    """Return whether `data` is an RDD. The Connect-only client package has no such class."""
+    """Return whether `data` is a Spark RDD. This also works with the Spark Connect client, which has no RDD class."""
     return is_instance(data, "pyspark", "RDD")
 
 
@@ -89,7 +89,7 @@ def convert_like(result: Any, data: Any) -> Any:
 
 
 def _require_schema(df: DataFrame) -> None:
-    """Fetch the schema of a Spark Connect DataFrame, which keeps it. Raise ConfigError if a pipeline forbids that."""
+    """Fetch and cache a Spark Connect DataFrame's schema. Raise ConfigError if Declarative Pipelines forbid that."""
     from pyspark.errors import PySparkException
 
     try:
@@ -103,7 +103,7 @@ def _require_schema(df: DataFrame) -> None:
 
 
 def _read_stream(data: ArrowStream) -> pa.Table | None:
-    """Read all rows, or return None if the stream is a single column."""
+    """Read an Arrow stream into a table. Return None if the stream holds a single array instead of a table."""
     try:
         rows = pa.chunked_array(data)
     except (pa.ArrowException, OSError) as e:
@@ -119,7 +119,7 @@ def _read_stream(data: ArrowStream) -> pa.Table | None:
 
 
 def _replace_views(kind: pa.DataType) -> pa.DataType:
-    """Replace the view types that Polars exports, since PyArrow can neither filter nor take them."""
+    """Replace the Arrow view types that Polars exports with plain types, which PyArrow can filter and index."""
     if pa.types.is_dictionary(kind):
         return pa.dictionary(kind.index_type, _replace_views(kind.value_type), kind.ordered)
     if pa.types.is_struct(kind):
@@ -130,7 +130,7 @@ def _replace_views(kind: pa.DataType) -> pa.DataType:
 
 
 def _convert_pandas_on_spark(frame: Any) -> DataFrame:
-    """Return the columns and the named index levels. A categorical, which Spark holds as codes, gets its values."""
+    """Convert a pandas-on-Spark frame to a Spark DataFrame, keeping named index levels and decoding categoricals."""
     from pyspark.sql import functions as F
 
     from sparkdl.data.spark.columns import quote_column

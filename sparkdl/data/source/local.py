@@ -1,4 +1,4 @@
-"""The source of rows in files or in memory, which this process reads."""
+"""The `Source` for local files and in-memory tables, which are read without Spark."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from sparkdl.resources import available_cpus, is_cluster_driver, list_local_dirs
 
 
 class LocalSource(Source):
-    """A path, a pandas DataFrame or an Arrow table. See `Source` for the methods."""
+    """A `Source` that reads a path, a pandas DataFrame or an Arrow table without Spark."""
 
     def supervise(self) -> AbstractContextManager[StopRequest]:
         return use_stop_request()
@@ -94,7 +94,7 @@ class LocalSource(Source):
         return pa.table(columns)
 
     def iterate_batches(self, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
-        """Read the named columns, or else all opened ones."""
+        """Iterate over record batches of the named columns, or of all selected columns if `names` is empty."""
         rows = self.rows.select(select_sources(self.column_names, names)) if names else self.rows
         batches = rows.batches() if isinstance(rows, FileDataset) else rows.to_batches()
         return (match_batch(batch, names) for batch in batches)

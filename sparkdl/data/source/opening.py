@@ -1,4 +1,4 @@
-"""Opening the `data` argument of the API. Later code uses the `Source` instead of asking what the data is."""
+"""Conversion of the API's `data` argument to a `Source`, so that other code need not check the data's type."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from sparkdl.errors import DataError
 
 
 def open_source(data: Any, spec: DataSpec | None = None) -> Source:
-    """Return the source of a frame, an RDD, a path, arrays or another source. A stream is read into memory.
+    """Wrap a DataFrame, an RDD, a path, arrays or another source in a `Source`. An Arrow stream is read into memory.
 
-    `spec` names the columns of arrays and of an RDD, which stay unconverted without it. A Spark DataFrame gets the
-    columns of `spec` under the names that they have there.
+    Arrays and RDDs are converted only if `spec` is given, because it names their columns. The columns of a Spark
+    DataFrame are renamed to the spelling in `spec`.
 
     Raises:
         DataError: If the data cannot be converted, is a streaming DataFrame, or belongs to a stopped session.
@@ -30,7 +30,10 @@ def open_source(data: Any, spec: DataSpec | None = None) -> Source:
 
 
 def open_draft(source: Source, draft: DataSpec, all_except: Sequence[str] | None) -> Source:
-    """Convert arrays or an RDD with a provisional spec. With `all_except`, any other column may become a feature."""
+    """Return a source with its arrays or RDD converted to a table, using the provisional spec `draft`.
+
+    If `all_except` is given, every RDD column that it does not list is a candidate feature.
+    """
     if is_rdd(source.data):
         from sparkdl.data.source._rdds import convert_rdd
 
@@ -66,7 +69,7 @@ def open_local(data: Any) -> LocalSource:
 
 
 def reopen(source: Source, rows: Any) -> Source:
-    """Open the rows that a task has made of `source.data`. If it has returned them unchanged, keep the source."""
+    """Return a `Source` for `rows`, a task's transformation of `source.data`. Reuse `source` if they are unchanged."""
     return source if rows is source.data else open_source(rows)
 
 
@@ -78,7 +81,10 @@ def find_file_format(source: Source) -> str | None:
 
 
 def imply_label(source: Source, is_needed: bool) -> str | list[str] | None:
-    """Return the label columns of a pair of arrays, and if a label `is_needed` that of an RDD, or else None."""
+    """Return the label column names that the data's form implies, or None.
+
+    A (features, labels) pair always implies them. An RDD implies "label" only if `is_needed` is set.
+    """
     if source.is_matrix:
         labels = name_labels(source.data[1])
         return labels[0] if len(labels) == 1 else labels

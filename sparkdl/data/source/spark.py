@@ -1,4 +1,4 @@
-"""The source of rows in a classic or a Connect DataFrame."""
+"""The `Source` for classic Spark and Spark Connect DataFrames."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ TAKEN_TYPES = {
 
 @dataclass
 class _Results:
-    """What jobs have found out so far. The sources of one DataFrame share it.
+    """Cached results of Spark jobs, shared by all sources of one DataFrame.
 
     Attributes:
         sample: The latest result of `read_sample` with the default size.
@@ -270,7 +270,10 @@ def _collect_first_rows(df: DataFrame, fields: Sequence[T.StructField], count: i
 
 
 def _shorten(name: str, kind: T.DataType) -> Column | None:
-    """Return the first bytes of a column of files, so that a sample of photos fits in the driver's memory, or None."""
+    """Return an expression that truncates a binary or image column, so that a sample fits in the driver's memory.
+
+    Return None if the column can be collected as it is.
+    """
     if kind == T.BinaryType():
         return F.substring(name, 1, HEAD_BYTES)
     for part in kind if isinstance(kind, T.StructType) else ():

@@ -92,7 +92,7 @@ class InputPlan:
 
     @property
     def is_complete(self) -> bool:
-        """Whether Spark has explained the whole query, and no string in it looks like the heading of a plan."""
+        """Whether the plan text can be trusted: it is not truncated, and has exactly one physical plan heading."""
         return self._explained.count(PHYSICAL) == 1 and not CUT_OFF.search(self._explained)
 
     @cached_property

@@ -49,7 +49,7 @@ POSITIONAL = re.compile(r"monotonically_increasing_id|spark_partition_id|randn?"
 
 
 def classify_query(plan: InputPlan) -> Literal["scan", "projected scan", "bag"] | None:
-    """Return the kind of a query, or None if it is not known to be of any."""
+    """Classify a query as "scan", "projected scan" or "bag" (see the module docstring). Return None for any other."""
     if not plan.is_complete or "Bucketed: " in plan.physical_text:
         return None
     operators = list(_iter_operators_above_sources(plan))
@@ -80,7 +80,10 @@ def _iter_operators_above_sources(plan: InputPlan) -> Iterator[str]:
 
 
 def _calls_only(plan: InputPlan, operators: list[str], *known: re.Pattern[str]) -> bool:
-    """Return whether all functions that the operators call are visible in the plan, and `known`."""
+    """Return whether every function that the operators call matches a pattern in `known`.
+
+    Return False if the plan text is truncated and may hide a call.
+    """
     text = "\n".join(operators)
     if truncated := [each for each in operators if TRUNCATION.search(each)]:
         # The formatted plan shows more than 25 columns, but no more arguments of a function.

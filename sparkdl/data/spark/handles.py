@@ -383,9 +383,10 @@ def _create_leaves_from_arrow(parts: set[int], batches: Iterator[pa.RecordBatch]
 
 
 def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], shards: int, handle: ShardHandle) -> Iterator[bytes]:
-    """Add a shard's column statistics to the accumulator if they are small, and yield keys and values for `pair_up`.
+    """Send a shard's column statistics to the driver, and yield alternating keys and values for `pair_up`.
 
-    The first value is the handle without statistics. Large statistics follow, in pieces.
+    Small statistics go through the accumulator. The first yielded value is the shard's handle without statistics, and
+    large statistics follow in pieces.
     """
     is_small = len(handle.stats) <= get_direct_limit(handle.part, shards)
     stats.add({handle.part: handle.stats if is_small else ""})

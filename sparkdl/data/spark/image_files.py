@@ -68,7 +68,10 @@ def describe_path(spark: SparkSession, path: str) -> tuple[Listing | None, Files
 def _list_folder(
     spark: SparkSession, path: str, storage: Files | None, options: Mapping[str, Any], columns: Collection[str] = ()
 ) -> Listing | None:
-    """List the files of a folder or a glob, or return None for tables. Without `storage`, text counts as tables."""
+    """Return the `Listing` of a folder or glob pattern, or None if it holds table files.
+
+    Without `storage`, text files are assumed to be tables.
+    """
 
     def read_head(name: str) -> bytes:
         file = f"{root}/{name}"

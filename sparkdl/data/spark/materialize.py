@@ -207,9 +207,9 @@ def write_shards(
 def _write_with_retries(
     jobs: ShardJobs, placement: Placement, folder: str, describe: Callable[[tuple[ShardHandle, ...]], DataInfo]
 ) -> tuple[DataFrame | RDD[pa.RecordBatch], CachedShardLocations, tuple[ShardHandle, ...], DataInfo]:
-    """Write and `describe` the shards. Return the shuffled blocks, the cached locations, the handles and the result.
+    """Write the shards. Return the shuffled blocks, the cached locations, the handles and `describe(handles)`.
 
-    The job is repeated if PyArrow cannot read the files directly, or if Spark has mixed the attempts of a task.
+    The job is repeated if PyArrow cannot read the files directly, or if a retried Spark task gave different rows.
     """
     allow_direct_read = True
     attempts = 1

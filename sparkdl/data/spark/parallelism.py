@@ -40,10 +40,10 @@ TASK_OPERATIONS = 2e10  # of a network, per task
 
 
 def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int, *, rows: int = 0) -> int:
-    """Return how many tasks pay for reading `df`, from 1 to `slots`.
+    """Return the number of tasks worth using to read `df`, from 1 to `slots`.
 
-    Only an input whose size Spark cannot estimate, such as an RDD or a join, is probed by a job. A known number of
-    `rows` corrects the estimate for well-compressed files.
+    A Spark job probes the input only if Spark cannot estimate its size, as for an RDD or a join. `rows`, the row count
+    if known, corrects the estimate for highly compressed files.
     """
     if slots <= 1 or has_expensive_rows(spec):
         return max(1, slots)
@@ -148,7 +148,10 @@ def count_slots(spark: SparkSession) -> int:
 
 
 def count_reading_slots(spark: SparkSession) -> int:
-    """Return the slots that a job may fill. Under dynamic allocation, the default parallelism can ask for more."""
+    """Return the number of task slots to plan a reading job for.
+
+    Under dynamic allocation this is the default parallelism, which may exceed the current slots.
+    """
     is_dynamic = uses_dynamic_allocation(partial(read_setting, spark))
     return read_default_parallelism(spark) if is_dynamic else count_slots(spark)
 

@@ -1,4 +1,4 @@
-"""Sampling a DataFrame's columns to detect free text and sparse vectors."""
+"""Sampling of a DataFrame's columns to detect free text and sparse vectors."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ def sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
 
 @contextmanager
 def read_columns(df: DataFrame, names: Sequence[str], purpose: str = "sample the data") -> Iterator[DataFrame]:
-    """Yield a DataFrame of the named columns as c0, c1, .... Watch the block's jobs, and convert Spark's errors."""
+    """Yield a DataFrame of the named columns, renamed to c0, c1, and so on.
+
+    Spark jobs in the `with` block are monitored, and their errors are converted to sparkdl errors.
+    """
     use_driver_python(df.sparkSession)
     is_small = bool(names) and InputPlan(df, names).is_small_rdd
     try:

@@ -72,14 +72,14 @@ def repartition_batches(
 
 
 def pair_up(records: RDD[bytes]) -> Any:
-    """Return the JVM's RDD of pairs for records that alternate between a key, as 8 big-endian bytes, and a value."""
+    """Convert an RDD of alternating keys and values to a JavaPairRDD. Each key is 8 big-endian bytes."""
     raw: Any = records
     raw._bypass_serializer = True
     return get_jvm(raw.context).PairwiseRDD(raw._jrdd.rdd()).asJavaPairRDD()
 
 
 def read_values(pairs: Any, context: SparkContext, serializer: Serializer) -> RDD[Any]:
-    """Return the values of the JVM's RDD of pairs, which Python decodes with `serializer`."""
+    """Return the values of a JavaPairRDD as a Python RDD that is decoded with `serializer`."""
     from pyspark import RDD  # absent from the Connect-only client package
 
     return RDD(get_jvm(context).PythonRDD.valueOfPair(pairs), context, serializer)

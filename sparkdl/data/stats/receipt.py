@@ -1,7 +1,7 @@
-"""Sums that show whether each row has passed through a shuffle exactly once.
+"""Checksums that verify that each row passed through a shuffle exactly once.
 
-After a lost executor, Spark combines the outputs of different attempts of a task. If the attempts differ, some rows
-arrive twice and others never.
+After an executor is lost, Spark combines the outputs of different attempts of a task. If the attempts differ, some rows
+are duplicated and others are lost.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from sparkdl.errors import TrainingError
 
 
 class MixedAttemptsError(TrainingError):
-    """The shards hold rows from attempts of a Spark task that gave different results."""
+    """The shards have lost or duplicated rows, because a retried Spark task gave a different result."""
 
 
 @dataclass
 class RowReceipt:
-    """What the tasks that encode rows have received and sent.
+    """Checksums of the rows that the encoding tasks received and sent, used to detect lost or duplicated rows.
 
     Attributes:
         checksum: The sum of the hashes of the rows that were sent to the shards.
@@ -34,7 +34,7 @@ class RowReceipt:
     positions: dict[str, Sequence[int]] = field(default_factory=dict)
 
     def add_positions(self, table: str, positions: Array) -> None:
-        """Record the `POSITION` values (N,) of rows of the training or the validation `table`."""
+        """Add the `POSITION` values (N,) of received rows to the sums of the training or validation `table`."""
         partitions, numbers = np.divmod(positions, PARTITION_ROWS)
         for partition in np.unique(partitions):
             own = numbers[partitions == partition]
@@ -47,9 +47,10 @@ class RowReceipt:
             self._add_sums(key, *sums)
 
     def verify(self, handles: Sequence[ShardHandle], is_deterministic: Callable[[], bool]) -> None:
-        """Raise MixedAttemptsError unless the shards have the sent rows, and each row number was received once.
+        """Raise MixedAttemptsError if rows were lost or duplicated on their way to the shards.
 
-        The numbers of a source that `is_deterministic` do not matter, because only the order of its rows can change.
+        The shards' checksums must match the sent rows, and each row number must have been received once. The second
+        check is skipped if `is_deterministic()` is true, because such a source can change only the order of its rows.
         """
         stored = sum(handle.train.checksum + handle.valid.checksum for handle in handles)
         is_complete = all((n, total) == (last + 1, n * last // 2) for n, total, last in self.positions.values())

@@ -44,7 +44,7 @@ def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
 
 
 def is_finished(info: DataInfo) -> bool:
-    """Return whether the description is that of a pretrained model that no fit has changed."""
+    """Return whether `info` describes a pretrained model that sparkdl has not trained or fine-tuned."""
     return not info.train_counts and bool(list_pretrained_features(info))
 
 
@@ -221,7 +221,7 @@ def drop_unread_weights(packing: RowStorageSpec) -> RowStorageSpec:
 
 
 def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str, version: int = 0) -> Encoder:
-    """Load a column's encoder. A checkpoint gives the `version` of its tokenizer."""
+    """Load a column's pretrained encoder. `version` is the tokenizer version that a checkpoint recorded, or 0."""
     from sparkdl.pretrained.loading import load_from_source
     from sparkdl.pretrained.source import ModelSource
 
@@ -241,10 +241,10 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
 
 
 def _adapt_processor(encoder: Encoder, kind: PretrainedKind, spec: DataSpec) -> Encoder:
-    """Prepare an encoder's preprocessing for training.
+    """Return the encoder with its preprocessing adapted for training.
 
-    An image encoder gets the spec's range of pixels, and loses its central crop if the label forbids that. A text
-    encoder with rotary positions gets a default length at which the activations of one text fit in a worker.
+    An image encoder uses the spec's pixel range, and skips its center crop if the label rules out cropping. A
+    fine-tuned text encoder with rotary positions gets a default maximum length that limits its activation memory.
     """
     from sparkdl.pretrained import ImageProcessor
 

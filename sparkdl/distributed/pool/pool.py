@@ -127,7 +127,10 @@ class WorkerPool:
         return self._queue.is_empty
 
     def publish(self, params: Array, version: int, rows: Array | None = None) -> None:
-        """Use these weights, and any divided rows, for the work that starts from now on. Call it after each change."""
+        """Set the weights, and any token-balanced minibatch rows, for all work that starts later.
+
+        Call this after each change of the weights.
+        """
         self._arrays = {"params": params} if rows is None else {"params": params, "rows": rows}
         self._version = version
         self._snapshot = None
@@ -388,7 +391,7 @@ class WorkerPool:
                 self._jobs.send(job, Message(work.kind, work._asdict(), self._take_new_weights(member)))
 
     def _take_new_weights(self, member: Member) -> dict[str, Array]:
-        """Return the arrays to send with a worker's next request: the weights and rows, unless it has them."""
+        """Return the weights and rows to send with a worker's next request, or {} if the worker already has them."""
         if member in self._up_to_date:
             return {}
         if self._snapshot is None:  # the weights are sent while the next update changes the original

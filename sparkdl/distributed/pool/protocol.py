@@ -33,7 +33,10 @@ REQUESTS = {
 
 
 class Work(NamedTuple):
-    """The gradient of one share of a step, its block of rows, or its validation. A share is a range of hashes."""
+    """A work item for a pool worker: compute a gradient, read a block of rows, or validate.
+
+    `share` identifies the part of the data to process, which is a range of row hashes.
+    """
 
     kind: str
     epoch: int

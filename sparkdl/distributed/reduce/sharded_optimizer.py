@@ -58,12 +58,12 @@ class ShardedOptimizerStep:
         return self.update_and_gather(sums)
 
     def scatter_sums(self, sums: StepVector) -> None:
-        """Sum the totals and this rank's shard of the gradient over all ranks, in place."""
+        """Reduce-scatter the gradient, and allreduce the buffers and the step's totals, in place."""
         reduce_scatter(self._comm, sums.gradient, bounds=self._bounds)
         self._allreduce(sums.buffers_and_totals)
 
     def update_and_gather(self, sums: StepVector) -> StepStats:
-        """Update this rank's shard from scattered sums, and allgather the parameters, in place."""
+        """Update this rank's parameter shard after `scatter_sums`, then allgather the parameters in place."""
         mean = sums.average_gradient_in_place(sums.gradient[self._own.where], divisor=self._task.divisor)
         summary = apply_update(self._task, self._run, sums, mean, self._own)
         allgather(self._comm, self._run.params[: self._bounds[-1]], self._bounds)

@@ -22,7 +22,7 @@ MIN_SHARE = 0.005
 
 
 class Novelty(NamedTuple):
-    """Whether the new rows have a class that an update can add, and the reason if they need a fit from scratch."""
+    """The result of checking new rows: whether they have a new class, and any reason to train from scratch."""
 
     has_new_class: bool = False
     misfit: str | None = None

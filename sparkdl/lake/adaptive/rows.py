@@ -94,7 +94,10 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
 
 
 def _can_collect(config: Config, model: TrainedModel, rows: Frame, count: int, work: float) -> bool:
-    """Return whether updates may run on the driver: they are short and small, and the user requested no workers."""
+    """Return whether the rows can be collected to the driver and the model updated there.
+
+    This requires small data, a short update, and a configuration that sets neither several workers nor a strategy.
+    """
     if not isinstance(rows, DataFrame) or count * len(rows.columns) > MAX_LOCAL_VALUES:
         return False
     if config.training.workers > 1 or not isinstance(config.strategy, Auto):

@@ -173,7 +173,10 @@ class AdaptiveTrainer:
     def _consider_refit(
         self, selection: Selection, state: AdaptiveState, updated: AdaptedModel, lacking: TrainedModel | None
     ) -> AdaptedModel:
-        """Fit from scratch if due, and return the better model. `lacking` is the earlier model if a class is new."""
+        """Train a model from scratch if that is due, and return the better of that model and the `updated` one.
+
+        `lacking` is the model from before the update if the new rows have a new class, and otherwise None.
+        """
         assert selection.report.profile is not None
         stale = state.categories.list_stale_columns(updated.model.data)
         reason = state.refit.find_reason(selection.report.profile, _count_rows(selection), stale)

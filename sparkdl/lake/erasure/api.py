@@ -35,7 +35,7 @@ from sparkdl.lake.sources.base import guard_reads
 
 
 class ChangedPlanError(ConflictError, ConfigError):
-    """The confirmed list is out of date. The exit code is that of a conflict."""
+    """The list of versions to erase changed after the user confirmed it. The exit code is that of `ConflictError`."""
 
 
 def erase(
@@ -70,7 +70,8 @@ def erase(
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
-        The list of what is deleted, and whether it has been. With `quoted_by` or `known_to`, it is incomplete.
+        The list of what is deleted, and whether it has been. If the result's `quoted_by` or `known_to` is not empty,
+        the erasure is incomplete.
 
     Raises:
         ConfigError: If the configuration is invalid, no version is in production, or a run holds the registry's lock.

@@ -32,7 +32,10 @@ DIGEST = "cast(coalesce(sum(cast(xxhash64(pinned._metadata.file_path) AS decimal
 
 
 def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool) -> Pins:
-    """Pin an existing table's version. `name` must be valid, since it becomes part of a statement."""
+    """Return the current version of an existing Delta or Iceberg table as `Pins`, for later conflict checks.
+
+    `name` must already be validated, because it is inserted into a SQL statement.
+    """
     if table_format == "iceberg":
         snapshot = spark.sql(f"SHOW TBLPROPERTIES {name} ('current-snapshot-id')").collect()[0]["value"]
         return Pins(version=snapshot if snapshot.isdecimal() else "")
@@ -62,7 +65,10 @@ def require_pinned_rows(
 
 
 def _digest_rows(table: DataFrame, condition: Column) -> str:
-    """Hash the file of each matching row, which reads no column. The result also changes with a deletion vector."""
+    """Return a checksum of the file paths of the rows that match `condition`, without reading any data column.
+
+    Each row contributes to the checksum, so it also changes if a deletion vector removes rows.
+    """
     return str(table.alias("pinned").where(condition).selectExpr(DIGEST).collect()[0][0])
 
 

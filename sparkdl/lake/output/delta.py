@@ -141,7 +141,10 @@ class DeltaWriter:
         return sum(file.rows for file in files)
 
     def fit_rows(self, table: Any, rows: DataFrame, partition_by: Sequence[str]) -> tuple[DataFrame, list[str], Any]:
-        """Return `rows` with the table's spelling, the partition columns and the merged schema. `table` may be None."""
+        """Adapt `rows` to a Delta table. Return the rows, the partition columns and the merged schema.
+
+        The columns are renamed to the table's letter case. `table` is None if the table does not exist yet.
+        """
         existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
         spelling = {column["name"].lower(): column["name"] for column in existing}  # Delta ignores letter case
         rows = rows.toDF(*(spelling.get(name.lower(), name) for name in rows.columns))
@@ -221,10 +224,11 @@ class DeltaWriter:
         return batch.remove_column(last)
 
     def _plan_commit(self, pinned: Any, written: Sequence[Partition] | None) -> tuple[Any, _Removal]:
-        """Return the latest version and the files to remove from it, which must be those of the pinned version.
+        """Return the latest `DeltaTable` and the files that the commit must remove.
 
-        deltalake's own check overlooks rows that were appended to the partitions, so a commit that is not the next
-        after this version fails, and this check is repeated.
+        Raise ConflictError if those files differ from the ones in the `pinned` version. deltalake's own check misses
+        rows that were appended to the partitions. The commit therefore fails if another commit comes first, and this
+        check is then repeated.
         """
         latest = self.open_table()
         if _describe_table(latest) != _describe_table(pinned):
@@ -238,9 +242,9 @@ class DeltaWriter:
         return latest, _Removal() if written is None else self._plan_removal(latest, written, removed)
 
     def _plan_removal(self, table: Any, written: Sequence[Partition], removed: Sequence[Field]) -> _Removal:
-        """Express the `removed` files, which are those of the `written` partitions, for deltalake.
+        """Describe for deltalake how to remove the files `removed`, which belong to the `written` partitions.
 
-        It removes files by one condition per column. If that would select other partitions too, they are listed.
+        Use one filter condition per partition column if that selects exactly those files. Otherwise list the files.
         """
         if len(written) == 1:
             return _Removal(condition=_match_partition(written[0]))
@@ -272,7 +276,7 @@ class DeltaWriter:
         removal: _Removal,
         transaction: tuple[str, str] | None,
     ) -> bool:
-        """Commit the version after that of `table`. Return False if another writer has committed it first."""
+        """Commit the version that follows `table`. Return False if another writer committed that version first."""
         from deltalake import CommitProperties, Transaction
         from deltalake.transaction import AddAction, RemoveAction, create_table_with_add_actions
 
@@ -338,9 +342,10 @@ def identify_files(actions: Sequence[Field]) -> dict[str, str]:
 
 
 def sign_files(source: str, files: Mapping[str, str]) -> int:
-    """Hash the source of some rows with their `identify_files`, as the version of a Delta application.
+    """Return a 63-bit hash of the rows' `source` and their data `files`, to use as a Delta transaction version.
 
-    The source alone would not do, because an application's version outlasts a RESTORE and other writers' changes.
+    `files` is the result of `identify_files`. The files are included because Delta keeps a transaction version after a
+    RESTORE or another writer's changes.
     """
     return int.from_bytes(blake2b(repr((source, sorted(files.items()))).encode(), digest_size=8).digest(), "big") >> 1
 
@@ -350,7 +355,7 @@ def _match_partition(values: Partition) -> list[tuple[str, str, str]]:
 
 
 def _describe_table(table: Any) -> object:
-    """Return all that decides how rows are written to a `DeltaTable`, which may be None."""
+    """Return a `DeltaTable`'s ID, partitioning, properties, schema and protocol for comparison, or None for None."""
     if table is None:
         return None
     metadata = table.metadata()

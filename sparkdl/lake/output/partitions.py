@@ -64,7 +64,10 @@ def overwrite_partitions(writer: DataFrameWriter, files: Files, url: str, depth:
 
 
 def overwrite_dynamically(writer: DataFrameWriter, url: str) -> bool:
-    """Let Spark replace the partitions, in storage that this process may not see. Return False if Spark refuses."""
+    """Write with Spark's dynamic partition overwrite. Return False if Spark rejects that mode.
+
+    This works for storage that this process cannot access directly.
+    """
     try:
         writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").save(url)
     except SPARK_ERRORS as e:
@@ -75,7 +78,7 @@ def overwrite_dynamically(writer: DataFrameWriter, url: str) -> bool:
 
 
 def try_writer(writer: DataFrameWriter, spark: SparkSession, path: str, partition_by: Sequence[str]) -> None:
-    """Run a writer without rows where the draft of `path` will be, so that it fails before any row is scored."""
+    """Test a writer of an empty DataFrame on a temporary path, so that write errors appear before any row is scored."""
     files = locate(spark, path).files
     url = anchor_local_path(to_spark_url(path, spark), spark)
     draft = _name_draft(url) if partition_by and files.exists(url) else make_temporary_path(url)

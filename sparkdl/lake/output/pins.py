@@ -1,4 +1,4 @@
-"""The state of a scoring job's input and output before it reads a row, against which it commits."""
+"""Snapshots of a scoring job's input and output, taken at its start to detect concurrent writes at commit time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ STAGING_S = 24 * 3600  # older staged files are the remains of a failed job
 
 @dataclass(frozen=True)
 class Pins:
-    """What a job has seen of its output, and may therefore replace. The default is an output that does not exist.
+    """The state of a scoring job's output when the job started. The job may replace only this state.
+
+    The defaults describe an output that does not exist.
 
     Attributes:
         files: All files of a plain output.
@@ -41,10 +43,10 @@ class Pins:
 
 
 def pin_input(location: Location, options: Mapping[str, Any]) -> Callable[[], None]:
-    """Pin the data files of a path or a glob pattern, and return a function that verifies them.
+    """Record the data files of a path or glob pattern, and return a function that checks that they are unchanged.
 
-    Files may be added. Each call pins those too, because the reader lists the files later than this function.
-    A table needs no pin, since its data files never change.
+    Added files are allowed, and each check records them too, because the reader lists the files after this call. Tables
+    need no check, because their data files never change.
     """
     if location.is_table:
         return lambda: None
@@ -84,13 +86,16 @@ def require_no_staged_rows(path: str, files: Mapping[str, FileInfo]) -> None:
 
 
 def _may_match(name: str, pattern: str) -> bool:
-    """Match a name with Hadoop's glob pattern, in which any text passes for the alternatives in braces."""
+    """Return whether a name may match a Hadoop glob pattern. Alternatives in braces are treated as `*`."""
     return fnmatchcase(name, re.sub(r"\{.*\}", "*", pattern).replace("[^", "[!"))
 
 
 @contextmanager
 def report_conflicts(output: str, check: Callable[[str], None]) -> Iterator[None]:
-    """Like `blame_other_writers`, and also report a failure to lock or to create the output as a conflict."""
+    """Raise ConflictError for an error in the `with` block that a concurrent writer caused.
+
+    This extends `blame_other_writers` to a held lock and to an output that already exists.
+    """
     with blame_other_writers(check):
         try:
             yield

@@ -74,7 +74,10 @@ def warn_not_resumable(output: str, cause: object) -> None:
 
 
 def _identify_model(scorer: Scorer) -> str:
-    """Describe the model in memory. It may have no folder, or another job may have replaced its folder since."""
+    """Return a JSON fingerprint of the scorer's network, weights and preprocessing.
+
+    It is computed from memory, because the model's folder may not exist or may have been replaced.
+    """
     model = scorer.model
     checksum = 0
     tensors = {"": scorer.params, **(model.constants or {}), **encoders_to_tensors(scorer.data)}

@@ -95,9 +95,10 @@ class ResumableScoring(AbstractContextManager["ResumableScoring"]):
             self._progress.require_present(self.output)
 
     def run(self, rows: DataFrame, scored: DataFrame) -> DataFrame:
-        """Return the equivalent of `scored`, the lazy `score(rows)`. An expensive model scores the missing rows now.
+        """Return `rows` with predictions, reusing those that an interrupted run has stored.
 
-        Only the schema of an expensive model's `scored` is used.
+        `scored` is the lazy DataFrame `score(rows)`, which is returned as it is for a cheap model. An expensive model
+        uses only its schema, and scores the remaining rows during this call.
         """
         cost = self.scorer.row_cost
         if not cost.is_expensive:

@@ -147,7 +147,10 @@ def evaluate_candidate(
 
 
 def _check_alone(challenger: TrainedModel, holdout: Any, older: Any, config: PromotionRulesConfig) -> PromotionVerdict:
-    """Check a candidate without a comparison, after a version rejected the rows. Raise if the candidate did."""
+    """Check a candidate without comparing it with production, after one of the two models rejected the held-out rows.
+
+    If the candidate is the model that cannot read the rows, its error is raised again.
+    """
     verdict = check_safety(challenger, None, holdout, config, older=older, is_replacement=True)
     warning = "the production version cannot read the held-out rows, so the versions were not compared."
     return replace(verdict, warnings=(*verdict.warnings, warning))

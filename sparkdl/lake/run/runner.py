@@ -177,7 +177,7 @@ class RetrainRun:
 
     @contextmanager
     def _read_lake(self) -> Iterator[None]:
-        """Verify the block's reads, and locate an invalid row."""
+        """Return a context for reading the lake that detects concurrent writes and locates invalid rows."""
         with guard_reads(self.lake):
             try:
                 yield

@@ -64,7 +64,7 @@ class LakeSource(Protocol):
         """
 
     def verify_reads(self, failure: str = "") -> None:
-        """Check that the rows of `read` and `read_all` were those of the listing. Added files are no conflict.
+        """Check that the rows of `read` and `read_all` were those of the listing. Added files are allowed.
 
         Args:
             failure: The traceback of an error that ended the reading, if one did.
@@ -78,14 +78,17 @@ class LakeSource(Protocol):
 
 
 def verify_reads(source: object, failure: str = "") -> None:
-    """Call the `verify_reads` of a source. One that holds its rows in memory needs none."""
+    """Call `source.verify_reads` if the source has that method. In-memory sources do not need it."""
     if hasattr(source, "verify_reads"):
         source.verify_reads(failure)
 
 
 @contextmanager
 def guard_reads(source: object) -> Iterator[None]:
-    """Verify the reads of a source after the block. A conflict replaces the block's error, which it may have caused."""
+    """Check after the `with` block that no other writer changed the rows that were read from `source`.
+
+    If the block fails and there is a conflict, ConflictError replaces the block's error.
+    """
     with blame_other_writers(partial(verify_reads, source)):
         yield
     verify_reads(source)

@@ -71,7 +71,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
 
 
 def verify_files(spark: SparkSession, path: str, pinned: Collection[LakeFile]) -> None:
-    """Raise ConflictError if some results of `list_files` have been replaced or deleted."""
+    """Raise ConflictError if any file in `pinned`, an earlier result of `list_files`, has been replaced or deleted."""
     if is_connect_session(spark):
         current = _list_files_with_spark(spark, path)
     else:

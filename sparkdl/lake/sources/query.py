@@ -90,7 +90,10 @@ class QuerySource:
             return replace(seen, partitions=self._summarize_partitions(self._select_rows_with_cache(seen)))
 
     def verify_reads(self, failure: str = "") -> None:
-        """Hash the partitions again that were read since the last call, because Spark's catalog pins no version."""
+        """Raise ConflictError if the partitions that were read since the last call have changed.
+
+        Their rows are hashed again, because Spark's catalog cannot fix a table version.
+        """
         lake = self._lake
         if self._base is not None:  # the listing has cached the result, and verified its input
             if failure:

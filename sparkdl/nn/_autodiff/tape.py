@@ -109,7 +109,7 @@ def make_read_only(gradient: Array) -> Array:
 
 
 def _add(total: Any, dx: Any, node: Node) -> Any:
-    """Add dx to a node's gradient, in place if either is writable."""
+    """Return a node's accumulated gradient `total` plus `dx`, reusing either array if it is writable."""
     if callable(dx):
         if total is None:
             total = LazilyZeroedGradient(np.empty(node.shape, node.dtype))

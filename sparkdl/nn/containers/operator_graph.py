@@ -176,7 +176,7 @@ class OperatorGraph(Layer):
         return replace(changed, variables=variables, training_steps=(), branches=branches), names
 
     def _list_filters_for_int8(self, p: Params, shapes: Mapping[str, Shape]) -> list[str]:
-        """Name the filters that are faster in int8. Running the graph on zeros gives the sizes of their images."""
+        """List the convolution weights that run faster in int8. A forward pass on zeros gives their input sizes."""
         convolutions = [step for step in self.steps if step.operator == "conv2d" and step.args[1][1:] in shapes]
         if not convolutions:
             return []

@@ -35,7 +35,7 @@ class TextDecoder(PackedTransformer):
         vocabulary: Number of tokens in the vocabulary.
         key_heads: Number of heads of the keys and the values. It must divide `heads`.
         head_size: Even size of each head.
-        positions: Most tokens of a sample.
+        positions: Maximum sequence length.
         tied: Whether the output layer is the table of token embeddings.
         logit_scale: Factor of the logits.
     """

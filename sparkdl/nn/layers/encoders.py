@@ -44,7 +44,7 @@ class TextEncoder(PackedTransformer):
 
     Args:
         vocabulary: Number of tokens in the vocabulary.
-        positions: Most tokens of a sample, which is also the number of position embeddings.
+        positions: Maximum sequence length, which is also the number of position embeddings.
         first_position: Position of the first token, which is 2 in RoBERTa and MPNet.
         token_types: Number of segment embeddings. The first one is added to every token. DistilBERT has none.
         segments: Whether a negative ID marks a token of a second text, which gets the second segment embedding.
@@ -236,7 +236,10 @@ def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, Na
 
 
 def build_cost_estimator(net: Layer, in_shape: Shape, tokens: float | None) -> Callable[[Layer, Shape], Cost]:
-    """Return a function that estimates the cost of a layer of `net`, if its text encoders together read `tokens`."""
+    """Return a function that estimates the cost of a layer of `net` from the layer and its input shape.
+
+    `tokens` is the number of tokens per row, summed over all text encoders. None assumes full-length inputs.
+    """
     encoders = sum(layer.skips_padding for layer, _ in iter_layers(net, in_shape))
 
     def estimate_cost(layer: Layer, shape: Shape) -> Cost:
@@ -248,7 +251,7 @@ def build_cost_estimator(net: Layer, in_shape: Shape, tokens: float | None) -> C
 
 
 def estimate_layer_costs(net: Layer, in_shape: Shape, tokens: float) -> list[Cost]:
-    """Estimate the cost of each innermost layer of `net` for one row, if its text encoders together read `tokens`."""
+    """Estimate the cost per row of each leaf layer of `net`. `tokens` is a row's token count over all text encoders."""
     estimate_cost = build_cost_estimator(net, in_shape, tokens)
     layers = iter_layers(net, in_shape)
     return [estimate_cost(layer, shape) for layer, shape in layers if not isinstance(layer, Container)]

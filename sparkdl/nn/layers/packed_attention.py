@@ -61,14 +61,14 @@ class PackedAttention:
         return np.concatenate([dq, *shared], axis=1)
 
     def _attend(self, window: int, *group: Array) -> Any:
-        """Write the results of one group of sequences to its last array. Return the attention probabilities."""
+        """Compute attention for one group (q, k, v, out) of equal-length sequences. Return the backward cache."""
         q, k, v, out = group
         if q.shape[2] > (window or MAX_WHOLE_TOKENS):
             return ops.windowed_attention(q, k, v, window or q.shape[2], self.net.causal, out, self.for_backward)
         return ops.attention(q, k, v, None, self.net.causal, out, for_backward=self.for_backward)
 
     def _backprop(self, window: int, P: Any, *group: Array) -> None:
-        """Write the gradients of one group's queries, keys and values to its last three arrays."""
+        """Backpropagate through attention for one group (q, k, v, dy, dq, dk, dv), writing to dq, dk and dv."""
         q, k, v, dy, dq, dk, dv = group
         if q.shape[2] > (window or MAX_WHOLE_TOKENS):
             ops.windowed_attention_grad(q, k, v, P, dy, dq, dk, dv)
@@ -111,12 +111,15 @@ class BiasedAttention(PackedAttention):
 
 
 class DisentangledAttention(PackedAttention):
-    """DeBERTa's attention. The rows after the tokens are the projected embeddings of `bucket_distances`."""
+    """DeBERTa's disentangled attention.
+
+    The input has one row per token, followed by the projected relative position embeddings of `bucket_distances`.
+    """
 
     def bucket_distances(self) -> Array:
-        """Return the row of the distance embeddings for each distance t - s within the longest sequence, ascending.
+        """Return the embedding index of each relative distance in the longest sequence, in ascending order of distance.
 
-        The first half of a direction's buckets has one distance each, and the second half grows logarithmically.
+        In each direction, half of the buckets hold one distance each, and the others are spaced logarithmically.
         """
         buckets = self.net.distance_buckets
         exact = buckets // 2
@@ -134,7 +137,7 @@ class DisentangledAttention(PackedAttention):
         disentangled_attention_grad((q, k, v, distance_q, distance_k), P, dy, (dq, dk, dv, ddistance_q, ddistance_k))
 
     def _iter_groups(self, *arrays: Array) -> Iterator[list[Array]]:
-        """Add to each group the views (heads, 2 length - 1, d) of its distances, from the arrays that have those."""
+        """Yield each group's token views, followed by views (heads, 2 length - 1, d) of its relative position rows."""
         zero = self.tokens + self.longest - 1
         for (length, _), group in zip(self.groups, super()._iter_groups(*arrays), strict=True):
             rows = slice(zero + 1 - length, zero + length)

@@ -102,7 +102,7 @@ class PackedTransformer(TransformerOptions):
         return specs
 
     def _list_norms(self) -> dict[str, int]:
-        """Return the size of each normalization by its path."""
+        """Return the feature size of each normalization layer, keyed by its parameter path."""
         own = ["norm1", "norm2", "output_norm1", "output_norm2"] if self.output_norms else ["norm1", "norm2"]
         paths = ["norm", *(f"block_{i}/{name}" for i in range(self.depth) for name in own)]
         if self.embedding_norm:
@@ -157,7 +157,11 @@ class PackedTransformer(TransformerOptions):
         return dx
 
     def _draw_seeds(self, x: Array, ctx: Ctx) -> list[int]:
-        """Return a chunk's dropout seeds: one per sample with `ctx.mask_seed`, else one, and none without dropout."""
+        """Draw the dropout seeds for a chunk of the batch.
+
+        There is one seed per sample if `ctx.mask_seed` is set, and otherwise one in total. Without dropout there is
+        none.
+        """
         if not ctx.train or not self.dropout or ctx.rng is None:
             return []
         if ctx.mask_seed is None:
@@ -165,7 +169,10 @@ class PackedTransformer(TransformerOptions):
         return [ctx.mask_seed << 32 | zlib.crc32(sample[sample != 0]) for sample in x]
 
     def _start_chunk(self, x: Array, ctx: Ctx, seeds: list[int], keep_cache: bool) -> TransformerPass:
-        """Create the pass over one chunk, without communication hooks: workers differ in their number of chunks."""
+        """Create the `TransformerPass` for one chunk of a batch.
+
+        The pass has no communication hooks, because workers may have different numbers of chunks.
+        """
         streams = [Ctx(ctx.train, np.random.default_rng(seed), keep=keep_cache) for seed in seeds]
         run = self._start_pass(x, streams[0] if streams else Ctx(ctx.train, keep=keep_cache))
         run.streams = streams
@@ -188,5 +195,5 @@ def _chunk_sequences_by_length(lengths: Array) -> list[Array]:
 
 
 def declare_sublayer(path: str, layer: Layer, inputs: int) -> dict[str, ParamSpec]:
-    """Declare the parameters of a layer that reads vectors of the size `inputs`, with `path` before their names."""
+    """Return the parameter declarations of a layer with `inputs` input features, with names prefixed by `path`."""
     return {f"{path}/{name}": spec for name, spec in layer.declare_params((inputs,)).items()}

@@ -54,7 +54,7 @@ class TransformerOptions(Layer):
         key_heads: Number of heads of the keys and the values. It must divide `heads`, which is the default.
         head_size: Size of each head. 0 means `width / heads`.
         causal: Whether a token attends only to itself and to earlier tokens.
-        windows: Each block's sliding window: a token attends to those less than this far away. 0 means no limit.
+        windows: Each block's sliding window: a token attends only to tokens at a smaller distance. 0 means no limit.
         rotary_base: Base of the frequencies of rotary position embeddings, or 0 for no rotation.
         rotary_bases: A `rotary_base` for each block, if the blocks differ.
         rotary_scaling: Llama 3's factor, low and high frequency factors, and original length, if any.

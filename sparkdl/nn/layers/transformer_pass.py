@@ -52,7 +52,7 @@ class TransformerPass:
         self.distances: Array | None = None  # DeBERTa's embeddings, or in the backward pass their gradient
 
     def locate_outputs(self, rows: Array) -> tuple[Array, ...]:
-        """Return the index of the results in the batch's output, given the sequences' positions in the batch."""
+        """Return the index of this pass's outputs in the batch's output. `rows` are the sequences' batch positions."""
         return (rows,) if self.net.pooling != NO_POOLING else (np.repeat(rows, self.lengths), self.positions)
 
     def forward(self, p: Params, h: Array) -> Array:
@@ -100,7 +100,7 @@ class TransformerPass:
         return _scale(d, self.net.embedding_scale)
 
     def _embed_distances(self, p: Params) -> None:
-        """Look up the parameters of the distances between tokens, which all blocks share."""
+        """Look up the relative position biases or embeddings, which all blocks share."""
         if isinstance(attention := self.attention, BiasedAttention):
             attention.bias = np.asarray(p["relative_bias"]).T[:, attention.bucket_distances()]
         elif isinstance(attention, DisentangledAttention):
@@ -258,7 +258,10 @@ class TransformerPass:
         return list(zip(HEAD_NORMS, self.attention.split_kinds(heads), strict=False)) if self.net.head_norms else []
 
     def _rotate_and_scale(self, heads: Array, block: int, direction: int) -> None:
-        """Rotate the queries and keys by their positions, and scale the queries, in place. -1 gives the transpose."""
+        """Apply rotary position embeddings to the queries and keys, and scale the queries, in place.
+
+        `direction` is 1 in the forward pass and -1 in the backward pass.
+        """
         net = self.net
         if net.attention_scale:
             heads[:, : net.heads] *= net.attention_scale * math.sqrt(net._head_size)
@@ -332,7 +335,7 @@ class TransformerPass:
 
 
 def scatter_rows(values: Array, index: Array | slice, count: int) -> Array:
-    """Return `count` rows, which are zero except for the `values` at `index`. A slice stands for all rows."""
+    """Return an array of `count` rows with `values` at `index` and zeros elsewhere. A slice index means all rows."""
     if isinstance(index, slice):
         return values
     rows = np.zeros((count, *values.shape[1:]), values.dtype)

@@ -30,7 +30,7 @@ class InBatchContrastive(Loss):
 
         loss_n = -log softmax_c(scale * cos(query_n, c))[positive_n]
 
-    A text is no negative of a query if it equals that query, or a positive that the group pairs with that query. The
+    A candidate does not count as a negative if it equals the query or one of the query's positives in the group. The
     predictions are the cosine similarities of each query with the other texts of its row.
 
     Shapes: outputs (N, K, D), the embeddings of the query, the positive and K - 2 hard negatives. Targets (N, K) are
@@ -99,10 +99,11 @@ def shares_negatives(loss: object) -> bool:
 
 
 def compare_with_candidates(z: Array, ids: Array, w: Array) -> Iterator[tuple[Array, Array]]:
-    """Yield rows (Q,) of z (N, K, D), and the cosine similarities (Q, (K - 1) N) of their queries and all candidates.
+    """Yield the indices (Q,) of a chunk of rows, and the cosine similarities of their queries with all candidates.
 
-    Column n holds the positive of row n. Any other candidate that is not a negative of a query gets -inf. Rows with
-    the weight 0 are skipped: a worker gives that weight to the queries that the others rank.
+    `z` (N, K, D) holds the embeddings, and the similarities have the shape (Q, (K - 1) N). Column n is the positive of
+    row n. Any other candidate that is not a true negative of the query gets -inf. Rows with the weight 0 are skipped,
+    because other workers rank their queries.
     """
     u, _ = _normalize(z.astype(np.float64))
     vectors = _list_candidates(u)

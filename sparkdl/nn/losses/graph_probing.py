@@ -1,4 +1,4 @@
-"""Finding out what an imported loss takes the outputs for, by calling it on right and wrong scores."""
+"""Probes that infer how an imported loss interprets the network's outputs, by evaluating it on synthetic scores."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PROBABILITIES = (0.9, 0.1)  # of the true class; they are also valid as logits
 
 
 def skips_pixels(loss: GraphLoss, channels: int, value: int) -> bool:
-    """Return whether the loss does not depend on the scores of the pixels that have a value."""
+    """Return whether the loss ignores the pixels whose label is `value`."""
     y = np.resize([value, 1], (ROWS, math.prod(loss.target_shape)))
     first, second = (np.where(y == value, score, 0.5) for score in PROBABILITIES)
     others = np.full((ROWS, (channels - 1) * y.shape[1]), 0.5)
@@ -36,7 +36,7 @@ def prefers_true_class(loss: GraphLoss, classes: int) -> bool:
 
 
 def takes_binary_logits(loss: GraphLoss) -> bool:
-    """Return whether the loss keeps falling as each output moves toward its label, and is none of a softmax."""
+    """Return whether the loss treats each output as an independent binary logit, as `BCEWithLogitsLoss` does."""
     y = np.indices((ROWS, math.prod(loss.target_shape))).sum(0) % 2
     certain, right, wrong = (_evaluate(loss, logit * (2 * y - 1), y) for logit in LOGITS)
     shifted = _evaluate(loss, LOGITS[1] * (2 * y - 1) + LOGITS[0], y)
@@ -44,7 +44,7 @@ def takes_binary_logits(loss: GraphLoss) -> bool:
 
 
 def _evaluate(loss: GraphLoss, scores: Array, y: Array) -> float:
-    """Return the loss with `scores` (N, size) in each output of that size, or NaN if it rejects them."""
+    """Evaluate the loss with `scores` (N, size) in each network output of that size. Return NaN if the loss raises."""
     outputs = loss._graph.inputs[:-1]
     parts = [np.resize(scores if math.prod(x.shape) == scores.shape[1] else 0.5, (ROWS, *x.shape)) for x in outputs]
     try:

@@ -70,11 +70,11 @@ class PerPixel(PerPosition):
 
     @property
     def _outputs(self) -> Any:
-        """The outputs of the network, if the loss takes masks. The first has the scores."""
+        """The network outputs that a whole-mask loss takes as inputs. The first one holds the class scores."""
         return cast(GraphLoss, self.loss)._graph.inputs[:-1]
 
     def fill_unlabeled(self, y: Array) -> Array:
-        """Give the unlabeled pixels of masks the value that the loss ignores, or else the first class.
+        """Replace negative (unlabeled) mask pixels with the loss's `ignore_index`, or with class 0 if it has none.
 
         :meta private:
         """

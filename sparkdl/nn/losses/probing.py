@@ -14,15 +14,15 @@ ROWS = 11  # a rare size for another axis, so that wrong shapes fail to broadcas
 
 
 class Targets(NamedTuple):
-    """What is known of the labels.
+    """The known properties of the labels, which guide the import of a loss.
 
     Attributes:
         shape: Shape of one row's targets, or None if it follows from the outputs.
-        are_classes: Whether they are class labels, or None if the loss decides.
-        are_binary: Whether the user has declared them to be 0 or 1, with one logit each.
-        are_padded: Whether they are lists with one value per position of the outputs.
+        are_classes: Whether the targets are class labels, or None if the loss decides.
+        are_binary: Whether the user has declared the targets to be 0 or 1, with one logit each.
+        are_padded: Whether the targets are lists with one value per position of the outputs.
         varying_axes: For each output, the axis of a row whose length varies, or None. It may be left empty.
-        are_masks: Whether they are masks (H, W), which a function may also take as (1, H, W).
+        are_masks: Whether the targets are masks (H, W), which a loss function may also take as (1, H, W).
     """
 
     shape: Shape | None = None

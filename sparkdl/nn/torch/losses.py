@@ -317,7 +317,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
 
 
 def _list_target_shapes(shape: Shape, out_shape: Shape, has_classes: bool, are_masks: bool) -> list[Shape]:
-    """List the shapes in which a function may take one row's targets. That of the outputs comes first."""
+    """List the per-row target shapes that a loss function may expect. A shape equal to `out_shape` comes first."""
     if not are_masks and (has_classes or math.prod(shape) != 1):
         return [shape]
     plain = shape if are_masks else ()

@@ -48,7 +48,7 @@ class ImportedModule:
         own_loss: The graph of the loss that the module computes from the labels, if it does.
         original: The user's module. For a `LightningModule`, the graph is that of an adapter.
         unused: What the import leaves out of a `LightningModule`, or None if it is treated as a plain module.
-        is_announced: Whether a warning has named those parts.
+        is_announced: Whether a warning has listed the parts in `unused`.
         runs_step: Whether the graph is that of a `training_step`.
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
@@ -89,7 +89,7 @@ class ImportedModule:
 
     @property
     def final_activation(self) -> str | None:
-        """The operator that makes probabilities of the first output, "sigmoid" or "softmax", or None."""
+        """The activation, "sigmoid" or "softmax", that turns the first output into probabilities, or None."""
         steps = {step.name: step for step in self._imported.programs[False].steps}
         step = steps.get(self.graph.outputs[0].name)
         activations = {"sigmoid": "sigmoid", "softmax": "softmax"}

@@ -33,7 +33,7 @@ ROWS = 3
 
 
 def guess_input(module: Any) -> Argument | None:
-    """Describe the input that a module's first layer with weights takes, or return None if its size is open."""
+    """Guess a module's input shape and dtype from its first layer with parameters, or return None."""
     first = next((part for part in module.modules() if list(part.parameters(recurse=False))), None)
     if isinstance(first, torch.nn.Embedding | torch.nn.EmbeddingBag) or hasattr(module, "get_input_embeddings"):
         return Argument("", (1,), "int64", varying_axis=0)
@@ -72,7 +72,10 @@ def follow_predict_step(module: Any, spec: Any) -> Any:
 
 @contextlib.contextmanager
 def prepare_module(module: Any, output: str | int | None, *, allows_training: bool) -> Iterator[Any]:
-    """Yield a module that returns only `output`. Without `allows_training`, it is frozen in evaluation mode."""
+    """Yield the module for export, reduced to the selected `output` if one is given. Restore its state afterwards.
+
+    Without `allows_training`, the parameters are frozen and the module stays in evaluation mode.
+    """
     reject_torchscript(module)
 
     def call_and_select(_: Any, *args: Any, **kwargs: Any) -> Any:
@@ -101,10 +104,12 @@ def _select_output(result: Any, output: str | int) -> Any:
 
 
 def verify_predictions(imported: ImportedModule) -> Array:
-    """Compare an import with its module in evaluation mode, on random rows. Return the first output (N, ...).
+    """Check on random rows that the imported graph predicts like its PyTorch module in evaluation mode.
+
+    Return the first output (N, ...).
 
     Raises:
-        ValueError: If they differ.
+        ValueError: If the predictions differ.
     """
     graph = imported.graph
     source = imported._imported.source

@@ -287,7 +287,7 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
         return lambda vec: self._members.sum_quantized(vec, QUANTIZERS[bits], seed, self.context.run.step)
 
     def _sum_with_exact_buffers(self, sum_weights: Callable[[Array], None], change: Array) -> None:
-        """Sum the changes over all ranks in place, and use the lossy `sum_weights` only for the trainable ones."""
+        """Sum `change` over all ranks in place: trainable weights with the lossy `sum_weights`, and buffers exactly."""
         m = change.size - (self.context.task.model.layout.size - self._m)
         sum_weights(change[:m])
         self.allreduce(change[m:])

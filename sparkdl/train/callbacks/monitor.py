@@ -68,7 +68,10 @@ def get_metric_direction(monitor: str, mode: MonitorMode = "auto") -> int:
 
 
 def require_known_direction(metrics: MetricSet, monitor: str | None, mode: str | None) -> None:
-    """Raise ConfigError if a function's direction would be guessed from the start of its name, as for `f1_loss`."""
+    """Raise ConfigError if `monitor` is a custom metric function and `mode` is "auto".
+
+    The name of such a function, like `f1_loss`, does not reliably show whether higher is better.
+    """
     for function in metrics.function_metrics:
         is_known = function.is_from_sklearn or function.name in HIGHER_IS_BETTER + LOWER_IS_BETTER
         if mode == "auto" and not is_known and monitor in (function.name, f"val_{function.name}"):

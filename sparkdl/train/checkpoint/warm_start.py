@@ -130,7 +130,10 @@ def read_weights(files: Files, path: str) -> SavedWeights:
 
 
 def keep_release_reading(data: Any, release: str | None) -> Any:
-    """Mark the chats and tagged texts of stored `data` with their `release`, in place, if it stored no such mark."""
+    """Mark the chat and tagged-text columns in `data` stored by sparkdl 0.7.0 or 0.8.0 with that `release`.
+
+    The columns are then read by that release's rules. `data` is modified in place and returned.
+    """
     if release in ("0.7.0", "0.8.0") and data:
         kinds = [*data["spec"]["columns"].values(), *(column["kind"] for column in data["preprocess"].get("table", ()))]
         for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):

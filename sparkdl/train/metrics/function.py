@@ -1,7 +1,8 @@
-"""A plain function of the true and the predicted values as a metric.
+"""A metric that wraps a plain `function(y_true, y_pred)`.
 
-A function has no running sums. Its accumulator instead has a place for every row, which one worker fills and the others
-leave at zero, so adding the workers' accumulators gathers the rows. Only evaluations reserve these places.
+Such a function cannot be computed from running sums. Its accumulator instead has entries for every row, which one
+worker fills and the others leave at zero. Adding the workers' accumulators therefore gathers all rows. These entries
+are allocated only in evaluations.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class FunctionMetric(Metric):
 
     @property
     def _widths(self) -> tuple[int, int]:
-        """The numbers of true and of predicted values that are kept of each row."""
+        """The number of target values and the number of predicted values that are stored per row."""
         width = math.prod(self.shape)
         if self.kind == "classes":
             return 1, max(2, width) if self._takes_probabilities else 1
@@ -142,7 +143,7 @@ class FunctionMetric(Metric):
         return y, pred, {"labels": labels} if defaults.get("labels", ()) is None else {}
 
     def list_warnings(self, predicts_classes: bool, is_weighted: bool) -> Iterator[str]:
-        """Yield the reasons to suspect that the function does not get what it expects."""
+        """Yield warnings about arguments that the metric function may not expect."""
         first = next(iter(self._parameters), "")
         called = getattr(getattr(_unwrap(self.function), "__code__", None), "co_names", ())
         if _get_name(self.function) not in (self.name, "lambda") and not self.is_from_sklearn:
@@ -178,7 +179,7 @@ def list_metrics(value: Any) -> list[Any]:
 
 
 def bind_functions(metrics: Sequence[Metric], classes: tuple[Label, ...]) -> tuple[Metric, ...]:
-    """Give each function among the metrics the data's classes, and a number after its name if that name is taken."""
+    """Return the metrics with `classes` set on each `FunctionMetric`. Duplicate names get a suffix such as "_2"."""
     taken = RESERVED_NAMES | {metric.name for metric in metrics if not isinstance(metric, FunctionMetric)}
     bound = []
     for metric in metrics:

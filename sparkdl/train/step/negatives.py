@@ -50,7 +50,10 @@ class NegativeExchange(NamedTuple):
     def accumulate_gradients(
         self, model: Model, params: Array, grad: Array, batches: Sequence[Minibatch], ctx: Ctx, metrics: MetricSet
     ) -> Array:
-        """Write the gradient through this worker's rows to `grad`, in place. Return the metric sums of its queries."""
+        """Compute the contrastive loss gradient for this worker's rows, and write it to `grad`.
+
+        Return the metric sums of this worker's queries.
+        """
         batches = [batch for batch in batches if len(batch.x)]
         sums = metrics.create_accumulator()
         dz = self.dz

@@ -1,8 +1,8 @@
-"""Bringing the rows of all shards together, for fits that divide each minibatch by tokens.
+"""Gathering of rows from all shards, for fits that balance each minibatch across workers by token count.
 
-The rows are gathered for a block of steps at a time, so neither the memory nor the latency of a step grows with the
-dataset. Ranks with connections allgather the block. Otherwise the driver collects it, and sends each step's rows with
-the weights. A block follows from the `BatchPlan` alone, so a launch can begin at any step.
+Rows are gathered for a block of steps at a time, so neither the memory nor the latency of a step grows with the
+dataset. Connected workers allgather the block. Otherwise the driver collects the block, and sends each step's rows with
+the weights. The `BatchPlan` alone determines a block, so training can resume at any step.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ BLOCK_BYTES = 4 << 20  # of the rows of all shards, unless one step has more
 
 
 def read_block(worker: ShardWorker, epoch: int, step: int) -> Array:
-    """Serialize a worker's rows of the block that begins at `step`, with their "row" and their shuffled "position"."""
+    """Serialize this worker's training rows for the block of steps that begins at `step`.
+
+    Two columns are added: "row" is the global row index, and "position" is the place in the epoch's shuffled order.
+    """
     task = worker.task
     step_rows = task.training.batch_size * task.training.accumulate
     row_bytes = cast(RowLengths, task.info.lengths).row_bytes + 8 * math.prod(task.info.target_shape)
@@ -42,7 +45,7 @@ def read_block(worker: ShardWorker, epoch: int, step: int) -> Array:
 
 
 def receive_rows(worker: ShardWorker, rows: Array | None) -> ShardWorker:
-    """Give a result of `RowRelay.divide_step` to the worker and its virtual workers, and return the worker."""
+    """Store a step's rows, as serialized by `RowRelay.divide_step`, in the worker's reader. Return the worker."""
     worker.reader.shared_rows = None if rows is None else deserialize_rows(rows)
     return worker
 
@@ -56,7 +59,10 @@ class RowRelay:
         self._next: tuple[int, int] | None = None  # the epoch and the step with which the rest of the block begins
 
     def divide_step(self, epoch: int, step: int) -> Array | None:
-        """Serialize the rows of a step with the "worker" of each. Return None if the fit does not balance tokens."""
+        """Serialize a step's rows with an added "worker" column that balances the token counts across workers.
+
+        Return None if the fit does not balance tokens.
+        """
         task = self._task
         if not task.shared_rows:
             return None

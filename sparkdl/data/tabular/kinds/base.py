@@ -116,7 +116,7 @@ class Kind:
 
     @property
     def token_bytes(self) -> int:
-        """The stored size of a token, or 0 unless a transformer in the network reads the column."""
+        """The bytes stored per token, or 0 if no transformer in the network reads this column."""
         return 0
 
     @property

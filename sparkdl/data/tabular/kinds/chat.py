@@ -50,13 +50,13 @@ class Chat(PretrainedKind):
         tune: Always "lora".
         revision: Branch, tag or commit of the model. Defaults to the latest.
         head: Always true, because the model is the network.
-        max_length: Most tokens of a row. Longer rows are counted in a warning, and are neither learned nor answered.
-            0 means 1,024, or the model's limit if that is lower.
+        max_length: Maximum number of tokens in a row. Longer rows are counted in a warning, and are neither learned nor
+            answered. 0 means 1,024, or the model's limit if that is lower.
         lora_rank: Rank of the adapters.
-        max_new_tokens: Most tokens of a generated answer.
+        max_new_tokens: Maximum number of tokens in a generated answer.
         temperature: 0 generates the likeliest token. A positive value divides the logits, and draws among the 50
             likeliest tokens.
-        seed: Seed of those draws.
+        seed: Random seed for sampling with a positive `temperature`.
         joined: The other features, which a fit sets: a system prompt, a history, or texts that follow the prompt.
         prompt_format: "text" reads every string as it is written. With "chat", a string may be a literal of a list of
             messages, or have the template's markup. "auto" lets a fit choose from the first rows. Otherwise it is
@@ -105,7 +105,7 @@ class Chat(PretrainedKind):
         return replace(self.get_encoder().chat_format, is_verbatim=is_verbatim, is_legacy=self.is_legacy)
 
     def _is_verbatim(self, name: str, value: Any, has_label: bool = True) -> bool:
-        """Return whether the strings of a row are text, even if they are literals of messages."""
+        """Return whether a row's strings are read as plain text, even if they look like literals of chat messages."""
         if self.prompt_format != "auto" or name.lower() in CHAT_NAMES or not has_label:
             return self.prompt_format == "text"
         prompt = value[name] if self.joined else value

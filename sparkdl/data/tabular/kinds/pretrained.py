@@ -85,7 +85,7 @@ class PretrainedKind(VariableLengthKind):
 
     @property
     def is_legacy(self) -> bool:
-        """Whether the column is read as in sparkdl 0.7.0, which trained its model.
+        """Whether the model was trained by sparkdl 0.7.0, so that the column is read by that release's rules.
 
         :meta private:
         """

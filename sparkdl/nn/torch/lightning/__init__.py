@@ -1,1 +1,1 @@
-"""The steps of a `LightningModule` as plain modules, which the importer takes. Lightning itself is never imported."""
+"""Adapters that turn the steps of a `LightningModule` into plain PyTorch modules, without importing Lightning."""

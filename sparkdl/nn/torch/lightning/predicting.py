@@ -1,4 +1,4 @@
-"""The ways to call `predict_step` or `forward` of a `LightningModule` with the feature columns."""
+"""Candidate calls of a `LightningModule`'s `predict_step` or `forward` with the feature columns."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ Columns = Mapping[str, Any]
 
 
 def build_adapter(module: Any, view: Any, spec: Any, run: Callable[[Columns, Any], Any]) -> Any:
-    """Return a plain module with the state of `module`, which passes the features by name and the labels to `run`."""
+    """Return an `nn.Module` that shares the state of `module`, and whose `forward` calls `run(features, labels)`.
+
+    `features` is a dict of tensors by name.
+    """
     name = spec.features[0] if len(spec.features) == 1 else "features"
 
     def take_columns(_: Any, batch: Any, labels: Any = None) -> Any:
@@ -39,7 +42,10 @@ def count_rows(columns: Columns) -> Any:
 
 
 def list_batches(columns: Columns, labels: Any = None, names: tuple[str, ...] = ()) -> list[Any]:
-    """List the forms in which a data loader may yield the features, and the labels whose columns have these `names`."""
+    """List the batch structures, such as [x, y] or a dict, in which a DataLoader might yield the features and labels.
+
+    `names` holds the names of the label columns.
+    """
     features = list(columns.values())
     if labels is None:  # a list comes first, because `batch[0]` would also run on a tensor
         return [features, dict(columns), *features[: len(features) == 1]]
@@ -57,13 +63,13 @@ def call_step(step: Callable[..., Any], batch: Any, index: int = 0) -> Any:
 
 
 def list_predict_steps(view: Any, columns: Columns) -> list[Callable[[], Any]]:
-    """List the calls of `predict_step`. Zeros stand for the labels that it may unpack."""
+    """Return one candidate call of `predict_step` per batch structure. Structures with labels get zeros as labels."""
     batches = list_batches(columns) + list_batches(columns, torch.zeros(count_rows(columns), dtype=torch.int64))
     return [partial(call_step, view.predict_step, batch) for batch in batches]
 
 
 def list_forward_calls(view: Any, columns: Columns) -> list[Callable[[], Any]]:
-    """List the calls of `forward`. The last one is for a module whose steps flatten the images."""
+    """Return candidate calls of `forward`, one per way to pass the columns. The last one flattens the first input."""
     x, *others = columns.values()
     calls: list[Callable[[], Any]] = [partial(view, **columns), partial(view, x, *others), partial(view, dict(columns))]
     return [*calls, lambda: view(x.view(x.size(0), -1), *others)]

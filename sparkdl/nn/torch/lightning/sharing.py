@@ -21,7 +21,7 @@ PLAIN = (int, float, str, slice, torch.SymInt, torch.SymFloat, torch.Size, torch
 
 
 class Operation(NamedTuple):
-    """A call of a function of PyTorch, with its flattened arguments and their structure."""
+    """A recorded call of a PyTorch function, with its flattened arguments and their nesting structure."""
 
     function: Any
     structure: str
@@ -30,12 +30,12 @@ class Operation(NamedTuple):
 
     @property
     def key(self) -> tuple[Any, ...]:
-        """What is equal for calls with the same plain values and the very same tensors."""
+        """A cache key that is equal for calls of one function with equal plain values and identical tensor objects."""
         return self.function, self.structure, *(repr(x) if isinstance(x, PLAIN) else id(x) for x in self.arguments)
 
 
 class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-    """Records the operations within its block.
+    """A context manager that records the PyTorch operations in its `with` block, so that their results can be reused.
 
     Attributes:
         calls: The operations, in order.
@@ -65,7 +65,10 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def replay(self, module: Any) -> Iterator[None]:
-        """Reuse the recorded results within the block. Other operations get no gradient and change no buffer."""
+        """Return a context in which repeated operations return their recorded results.
+
+        Other operations run without gradients and leave the buffers of `module` unchanged.
+        """
         # The keys are computed only now, because an export renames a symbolic size that it finds equal to another.
         self._results = {}
         for operation in self.calls:
@@ -78,6 +81,6 @@ class Recording(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             buffers.update(contents)
 
     def list_weighted_results(self) -> list[Any]:
-        """Return the results of the operations on parameters, in order."""
+        """Return the output tensors of the recorded operations that take a model parameter, in call order."""
         weighted = (call for call in self.calls if any(isinstance(x, torch.nn.Parameter) for x in call.arguments))
         return [y for call in weighted for y in list_tensors(call.result)]

@@ -20,7 +20,7 @@ LIBRARIES = ("torch", "sparkdl")
 
 
 class Place(NamedTuple):
-    """An operation of a step: the line of the user's code, the function, and how often that line has called it."""
+    """Identifies an operation in a training step by its source line, its function, and its repetition on that line."""
 
     file: str
     line: int
@@ -29,14 +29,19 @@ class Place(NamedTuple):
 
 
 class EndReached(BaseException):
-    """Ends a step, whatever errors the step catches. Its argument is the loss."""
+    """Aborts a training step once the loss is computed. Its argument is the loss.
+
+    It derives from BaseException so that the step's own `except Exception` does not catch it.
+    """
 
 
 class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-    """Skips the assertions within its block during an export, and raises `EndReached` after the operation `end`.
+    """A context manager that skips `assert` checks during `torch.export`, and can stop a step at its loss.
+
+    It raises `EndReached` after the operation `end`.
 
     Args:
-        assertions: The truth values that each assertion had with real tensors. Such calls add to it.
+        assertions: The result of each assertion on real tensors. Runs outside an export add to this dict.
         end: The operation that returns the loss, or None to run the whole block.
 
     Attributes:
@@ -75,6 +80,6 @@ class Shortcuts(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
 
 def _is_in_submodule() -> bool:
-    """Return whether the step is inside the call of a module, which an export does not allow to be interrupted."""
+    """Return whether the current code runs inside a submodule's call, which `torch.export` must not leave early."""
     codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
     return torch.nn.Module._call_impl.__code__ in takewhile(lambda code: code is not call_step.__code__, codes)

@@ -20,7 +20,7 @@ ASSUMED_STEPS_PER_EPOCH = 1000
 
 
 def create_view(module: Any, epochs: int = ASSUMED_EPOCHS, steps_per_epoch: int = ASSUMED_STEPS_PER_EPOCH) -> Any:
-    """Return an object that shares all attributes of a module, but logs nothing and has a stand-in for the trainer."""
+    """Return a proxy of a `LightningModule` that shares its attributes, but logs nothing and has a fake `trainer`."""
     batches = range(steps_per_epoch)
     trainer = SimpleNamespace(
         max_epochs=epochs,
@@ -44,7 +44,10 @@ def create_view(module: Any, epochs: int = ASSUMED_EPOCHS, steps_per_epoch: int 
 
 
 def share_attributes(module: Any, base: type, members: dict[str, Any]) -> Any:
-    """Return an instance of a subclass of `base` that has the class name and the very attributes of a module."""
+    """Return a proxy that shares the `__dict__` and class name of `module`.
+
+    The proxy's class derives from `base` and defines `members`.
+    """
     twin: Any = object.__new__(type(type(module).__name__, (base,), members))
     object.__setattr__(twin, "__dict__", vars(module))
     return twin
@@ -52,7 +55,7 @@ def share_attributes(module: Any, base: type, members: dict[str, Any]) -> Any:
 
 @contextlib.contextmanager
 def mute_metrics(module: Any) -> Iterator[None]:
-    """Let the objects and the functions of torchmetrics return NaN, because their checks cannot be exported."""
+    """Make torchmetrics objects and functions return NaN within the block, because their checks cannot be exported."""
     with LOCK, contextlib.ExitStack() as undo:
         if (torchmetrics := sys.modules.get("torchmetrics")) is not None:
             for function in _list_metric_functions():
@@ -73,7 +76,10 @@ def _list_metric_functions() -> set[Any]:
 
 
 def _mute_in_this_thread(function: Any, undo: contextlib.ExitStack) -> None:
-    """Replace the code of a function in place, because the user's code may hold the function under any name."""
+    """Make `function` return NaN in this thread until `undo` is closed.
+
+    Its code object is patched, because the user's code may have imported the function under any name.
+    """
     original = FunctionType(function.__code__, function.__globals__, None, function.__defaults__)
     original.__kwdefaults__ = function.__kwdefaults__
     thread = threading.get_ident()

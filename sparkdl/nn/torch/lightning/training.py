@@ -1,6 +1,6 @@
-"""The `training_step` of a `LightningModule` as a module that returns its loss and its predictions.
+"""An adapter that wraps a `LightningModule`'s `training_step` as a module that returns the loss and the predictions.
 
-The first call with real tensors finds the form of the batch that the step takes, and how the module predicts.
+The first call with real tensors detects which batch structure the step accepts, and which method predicts.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ LATE_STEP = 100_003  # a prime, at which a step is unlikely to log images
 
 
 class Form(NamedTuple):
-    """How a step is called.
+    """The calling convention of a `training_step`: its batch structure and its label format.
 
     Attributes:
         batch: The index in `list_batches`.
@@ -62,7 +62,7 @@ class TrainingStep:
 
     Attributes:
         module: The plain module to import. It has the parameters of the `LightningModule`, under the same names.
-        error: Why the step takes none of the batches that have been tried.
+        error: The reason why the step rejected every batch structure that was tried.
         unused: Descriptions of what the import leaves out.
         predictor: "predict_step" or "forward", or None if the last layer of the step predicts.
         reads_labels: Whether the loss depends on the labels.
@@ -140,7 +140,7 @@ class TrainingStep:
         return scores.detach() if scores.requires_grad and scores.grad_fn is None else scores
 
     def _examine(self, columns: Columns, labels: Any) -> None:
-        """Choose the form and the predictor, or else set `error`."""
+        """Detect the step's calling convention and its prediction method by trial calls. Set `error` if that fails."""
 
         def evaluate(form: Form, y: Any = labels, copies: int = 1, recording: Recording | None = None) -> float:
             torch.default_generator.manual_seed(0)
@@ -177,7 +177,7 @@ class TrainingStep:
         self.error = None
 
     def _find_end(self, evaluate: Callable[[], float]) -> None:
-        """End the step at the operation that returns the loss, if that is the same one in training and evaluation."""
+        """Make later calls stop at the loss, if the same operation computes it in training and evaluation mode."""
         evaluate()
         place = self._loss_place
         snapshot = Snapshot(self._view)
@@ -190,7 +190,10 @@ class TrainingStep:
             self.unused.append("the statements of training_step after the loss (they cannot be exported)")
 
     def _choose_form(self, evaluate: Callable[..., float], batches: int) -> Form | None:
-        """Return the first form that runs and broadcasts the fewest columns (N, 1) against vectors (N,)."""
+        """Return a calling convention with which the step runs, or None.
+
+        Prefer the convention with the fewest accidental broadcasts of (N, 1) against (N,).
+        """
         pairs: dict[Form, int] = {}
         snapshot = Snapshot(self._view)
         variants = itertools.product((True, False), range(batches), (True, False), (False, True))
@@ -212,7 +215,7 @@ class TrainingStep:
         return min(pairs, key=pairs.__getitem__, default=None)
 
     def _note_failure(self, error: Exception, progress: int) -> None:
-        """Keep the error of the call that got furthest. A wrong type of labels is the least likely cause."""
+        """Set `self.error` if this failed trial call ran more operations than earlier ones. Dtype errors lose ties."""
         progress = 2 * progress + ("dtype" not in str(error))
         if progress > self._progress:
             reason = str(error).strip().partition("\n")[0].rstrip(".")
@@ -234,7 +237,10 @@ class TrainingStep:
         self.unused.append("a forward method, so the last layer of training_step predicts")
 
     def _compare_with_step(self, form: Form, columns: Columns, labels: Any, alone: Recording, expected: Any) -> None:
-        """Stop sharing results if an operation in place would spoil them, and note if the layers get other inputs."""
+        """Check whether the prediction can reuse the training step's results, and enable the reuse if so.
+
+        Also record in `unused` if the step transforms the features differently from the prediction.
+        """
         step = Recording()
         self._compute_loss(form, columns, labels, step)
         results = step.list_weighted_results()
@@ -245,13 +251,16 @@ class TrainingStep:
 
 
 def _draw_rows(x: Any) -> Any:
-    """Return BATCH_SIZE rows like those of x. Integers are 1, which suits indices, masks and classes."""
+    """Return BATCH_SIZE synthetic rows with the sample shape and dtype of `x`.
+
+    Floats are random. Integers are 1, which is valid as an index, a mask and a class.
+    """
     shape = (BATCH_SIZE, *x.shape[1:])
     return x.new_empty(shape).uniform_(0.1, 0.9) if x.is_floating_point() else x.new_ones(shape)
 
 
 def _find_scores(result: Any) -> Any:
-    """Return the first tensor of floats that is no scalar."""
+    """Return the first floating-point tensor in `result` that has at least one dimension."""
     return [y for y in list_tensors(result) if y.is_floating_point() and y.ndim][0]  # noqa: RUF015
 
 
