@@ -1,39 +1,46 @@
 """Classification and regression metrics, accumulated as sums that can be added across workers."""
 
-from sparkdl.train.metrics._matching import MatchAccuracy
-from sparkdl.train.metrics._perplexity import Perplexity
-from sparkdl.train.metrics.base import Metric
-from sparkdl.train.metrics.classification import (
-    AUC,
-    F1,
-    Accuracy,
-    AverageKind,
-    ConfusionMatrix,
-    LogLoss,
-    MeanIoU,
-    Precision,
-    Recall,
-    RecallAtK,
-    TopKAccuracy,
-)
-from sparkdl.train.metrics.entities import EntityF1
-from sparkdl.train.metrics.metric_set import (
-    METRICS,
-    MetricSet,
-    decode_metric,
-    default_metrics,
-    encode_metric,
-    find_metric_for_loss,
-)
-from sparkdl.train.metrics.regression import (
-    R2,
-    Coverage,
-    Deviance,
-    MeanAbsoluteError,
-    MeanSquaredError,
-    Pinball,
-    RootMeanSquaredError,
-)
+from typing import TYPE_CHECKING
+
+from sparkdl.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from sparkdl.train.metrics._matching import MatchAccuracy
+    from sparkdl.train.metrics._perplexity import Perplexity
+    from sparkdl.train.metrics.base import Metric
+    from sparkdl.train.metrics.classification import (
+        AUC,
+        F1,
+        Accuracy,
+        AverageKind,
+        ConfusionMatrix,
+        LogLoss,
+        MeanIoU,
+        Precision,
+        Recall,
+        RecallAtK,
+        TopKAccuracy,
+    )
+    from sparkdl.train.metrics.entities import EntityF1
+    from sparkdl.train.metrics.metric_set import (
+        METRICS,
+        MetricSet,
+        decode_metric,
+        default_metrics,
+        encode_metric,
+        find_metric_for_loss,
+    )
+    from sparkdl.train.metrics.regression import (
+        R2,
+        Coverage,
+        Deviance,
+        MeanAbsoluteError,
+        MeanSquaredError,
+        Pinball,
+        RootMeanSquaredError,
+    )
+
+export_lazily(__name__)
 
 __all__ = [
     "AUC",
