@@ -326,11 +326,8 @@ def _prefer_plan_of_fit(
     planned: FitPlan, rows: Mapping[str, Sequence[ScalingEstimate]], simulated_best: tuple[str, int], samples: int
 ) -> tuple[str, int]:
     """Return the strategy name and worker count of `fit`, unless the simulated best shortens the whole fit enough."""
-    seconds = {
-        (mode, row.workers): estimate_start_s(row.workers, "network") + samples / row.samples_per_s
-        for mode, each in rows.items()
-        for row in each
-    }
+    measured = [(mode, row.workers, samples / row.samples_per_s) for mode, each in rows.items() for row in each]
+    seconds = {(mode, count): estimate_start_s(count, "network") + steps_s for mode, count, steps_s in measured}
     names = [name for name, cls in STRATEGIES.items() if cls is type(planned.strategy)]
     choice = (names[0] if names else "", planned.workers)
     is_close = choice in seconds and seconds[choice] < MIN_SPEEDUP * seconds[simulated_best]

@@ -96,12 +96,9 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
 
 def build_legacy_definition(source: ModelSource, options: Options) -> str:
     """Return the tokenizer.json of checkpoints with version 1 of the preprocessing, which applies fewer options."""
-    definition = _read_definition(
-        source,
-        is_wordpiece=True,
-        handle_chinese_chars=options.get("tokenize_chinese_chars", True),
-        strip_accents=options.get("strip_accents"),
-    )
+    chinese = options.get("tokenize_chinese_chars", True)
+    accents = options.get("strip_accents")
+    definition = _read_definition(source, is_wordpiece=True, handle_chinese_chars=chinese, strip_accents=accents)
     if (normalizer := definition.get("normalizer")) and normalizer["type"] == "BertNormalizer":
         normalizer["lowercase"] = options.get("do_lower_case", normalizer["lowercase"])
     return json.dumps(definition)

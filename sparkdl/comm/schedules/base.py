@@ -104,10 +104,9 @@ def restrict_schedule_to_ranks(
     if rank not in members:
         return
     for sends, recvs in schedule(members.index(rank), len(members), count, segment):
-        yield ScheduleStep(
-            tuple(Send(members[peer], a, b) for peer, a, b in sends),
-            tuple(Recv(members[peer], a, b, how) for peer, a, b, how in recvs),
-        )
+        member_sends = tuple(Send(members[peer], a, b) for peer, a, b in sends)
+        member_recvs = tuple(Recv(members[peer], a, b, how) for peer, a, b, how in recvs)
+        yield ScheduleStep(member_sends, member_recvs)
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import find_row_group_midpoint, read_parquet_batches
 from sparkdl.data.spark.columns import TableReader, quote_name, to_arrow_field
 from sparkdl.data.stats.invalid_rows import PARTITION_ROWS, POSITION
-from sparkdl.errors import SparkdlError
+from sparkdl.errors import SparkdlError, reraise_as
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
 
@@ -70,13 +70,10 @@ class PyArrowParquetScan:
         """Read the rows of the Spark partitions whose IDs are in the first column of `batches`."""
         for number in chain.from_iterable(batch.column(0).to_pylist() for batch in batches):
             for path, *part in self.partitions[number]:
-                try:
+                problem = f"An executor cannot read {path} with PyArrow, so Spark's Parquet reader is needed"
+                with reraise_as(DirectReadError, problem, OSError, KeyError, pa.ArrowException):
                     for batch in read_parquet_batches(path, self.schema.names, part, BATCH_ROWS):
                         yield batch.select(self.schema.names).cast(self.schema)
-                except (OSError, KeyError, pa.ArrowException) as e:
-                    raise DirectReadError(
-                        f"An executor cannot read {path} with PyArrow, so Spark's Parquet reader is needed: {e}"
-                    ) from e
 
 
 @dataclass(frozen=True)

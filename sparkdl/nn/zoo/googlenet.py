@@ -48,9 +48,7 @@ def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
 
 def _build_inception_block(filters: tuple[int, int, int, int, int, int]) -> Layer:
     one, three_in, three, five_in, five, pool_filters = filters
-    return concat_branches(
-        inception_conv(one, 1),
-        [*inception_conv(three_in, 1), *inception_conv(three, 3, 1, 1)],
-        [*inception_conv(five_in, 1), *inception_conv(five, 3, 1, 1)],
-        [MaxPool2D(3, 1, 1), *inception_conv(pool_filters, 1)],
-    )
+    three_branch = [*inception_conv(three_in, 1), *inception_conv(three, 3, 1, 1)]
+    five_branch = [*inception_conv(five_in, 1), *inception_conv(five, 3, 1, 1)]
+    pool_branch = [MaxPool2D(3, 1, 1), *inception_conv(pool_filters, 1)]
+    return concat_branches(inception_conv(one, 1), three_branch, five_branch, pool_branch)

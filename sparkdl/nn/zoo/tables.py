@@ -43,11 +43,8 @@ def wide_deep(
     """
     parts = _get_feature_columns("wide_deep", in_shape)
     deep = Sequential([TableEmbedding(parts, dim), *_build_mlp(hidden, dropout), Dense(classes)])
-    nodes = [
-        _build_linear_model_branch(parts, classes),
-        Node("deep", "row", deep),
-        Node("logits", ("linear", "deep"), merge="add"),
-    ]
+    linear = _build_linear_model_branch(parts, classes)
+    nodes = [linear, Node("deep", "row", deep), Node("logits", ("linear", "deep"), merge="add")]
     return _build_graph(nodes, in_shape)
 
 
