@@ -609,6 +609,15 @@ class TrainedModel:
 
         The folder also has the class names, and the tokenizer or the image processor. LoRA adapters are merged.
 
+        The pretrained model must be the whole network, and the loss must not transform the outputs, as "poisson" does.
+        transformers has no classification head like that of Qwen3-Embedding or EmbeddingGemma, so export those models
+        with `get_encoder().export(path)`.
+
+        An exported language model has thinking turned off, unless you pass `enable_thinking=True` to its chat template.
+        Unlike `predict_labels`, it does not remove markup that precedes every answer, such as "</think>". A merged
+        export makes transformers follow `tokenizer.json`. Qwen2 is an exception: `AutoTokenizer` always applies Qwen's
+        own rules, so the export warns if the file has other rules.
+
         Args:
             path: Local path or URL of the folder.
             overwrite: Replace an existing exported model, once the new one is completely written.
@@ -910,6 +919,35 @@ class TrainedModel:
         Each feature is a separate input. Numbers have shape (N, 1), with NaN for missing values. Categories are int64
         indices, and times are sine and cosine pairs. The output matches `predict`. An autoencoder has the outputs
         "numbers", "categories" and "times" instead, whose columns the second file lists.
+
+        The JSON file lists the `classes` or the `label_unit`, an anomaly detector's `threshold`, and each input's
+        `kind`, `dtype` and any `unit`. Encode each input according to its kind:
+
+        - "number", shape (N, 1) or the sample shape: the raw value, or NaN if it is missing.
+        - "sequence", shape (N, length, 1): the last values of the list, padded with NaN at the front.
+        - "category", shape (N, 1): `first` plus the value's position in `values`. An unknown value gets the index
+          `unseen`, and a missing value the index `missing`.
+        - "categories" and "words", shape (N, length): indices as for "category", padded with `missing` at the end.
+          Split texts into words yourself, and drop the ID that the file gives as `padding`.
+        - "time", shape (N, 2 * parts): the sine and cosine of 2 * pi * elapsed / period, for each entry of `parts` and
+          `periods`. With `trend`, one more value follows: `numpy.interp` of the local time since 1970 over the trend's
+          `microseconds` and `values`. A missing time is all zeros.
+        - "microseconds", shape (N, 1): the local time of `column` since 1970, or the value `missing`.
+
+        Before you look up a string, trim it, normalize it to NFC, and replace no-break spaces with spaces. The strings
+        in `missing_markers` are missing values.
+
+        Convert times to `zone` first. The elapsed time includes fractions. It counts minutes since the hour for
+        "minute", and hours since midnight for "hour". For "weekday", "monthday" and "yearday", it counts days since the
+        start of Monday, the month and the year. For "month", it is (month - 1) + (day - 1) / 31.
+
+        Any other input with a `column` encodes that column a second time, because the column may hold codes or
+        quantities. If that input is a "category", its `values` are numbers in their shortest spelling and missing
+        markers, or local times in microseconds since 1970. If it is a "number", pass NaN for text that is no number.
+
+        A column with `amounts` has two inputs. "NAME:number" is the first number in the string. "NAME:affix" is the
+        category of the trimmed text before and after that number, joined by "#". A leading "-" or "(" makes the number
+        negative and is dropped, so "-$5M" gives -5 and "$#M".
 
         Args:
             path: File to write. A second file, `<path>.json`, gives each input's dtype, vocabulary and time zone.

@@ -34,6 +34,12 @@ MISSING_TABLE_FILE = re.compile(r"(?<=DataError: )Cannot read .*(not found|FileN
 class PredictionOutputOptions:
     """Destination and format of predictions.
 
+    Columns that are copied from Parquet files and tables keep their types, and so do the columns of an existing table
+    or partitioned folder. Values that are copied from a text file keep their original text in CSV output. In other
+    outputs, a value such as "007" or "1.10" stays a string, because a number would lose some of its text. Nanoseconds
+    are truncated to microseconds, and an empty CSV field becomes null. Except in CSV and JSON output, a text file's
+    time without a zone becomes an instant in the session's time zone.
+
     Args:
         path: Output folder, table, or file if `single_file` is set.
         format: Format of Spark's writer. With "parquet", an existing Delta or Iceberg table keeps its own format.

@@ -64,6 +64,16 @@ def load(
     Only JSON, vocabulary and safetensors files are read. No code of the model is run. A classifier loses its head, with
     a warning; `sparkdl.from_pretrained` keeps the head.
 
+    An adapter is merged into the weights in its own folder, or, if there are none, into the model that
+    `adapter_config.json` names. Heads in `modules_to_save`, rsLoRA, and rank and alpha patterns are supported. Other
+    variants, such as DoRA and PiSSA, are rejected, and so are adapters that transformers 5 wrote for nomic-embed-text.
+    An adapter stores no class names, so the classes of its head are numbered.
+
+    For a model that consists of Transformer, Pooling, Dense and Normalize modules, the embeddings equal those of
+    `SentenceTransformer.encode`. The exceptions are that whitespace around a text is removed, and that a blank text
+    gives zeros. nomic-embed-text reads at most 2,048 tokens. Images are resized as by transformers' Pillow backend. A
+    timm model from `sparkdl.from_pretrained` crops as timm does, which can differ by one pixel.
+
     Args:
         name: A local folder, the URL of a folder such as "hdfs:///models/minilm", or a name on the Hugging Face Hub
             such as "sentence-transformers/all-MiniLM-L6-v2".

@@ -47,6 +47,9 @@ def from_pretrained(
     never padded, so a row's prediction does not depend on other rows. Images are resized and cropped exactly as by
     torchvision. A LightningModule predicts with its `predict_step`, if it defines one.
 
+    Pass texts to `predict` in a list, because a single string may be read as a path. Requests to a server or to MLflow
+    must use the model's own column names.
+
     Args:
         name: A name on the Hugging Face Hub, a folder of transformers, a `torch.nn.Module` or an .onnx file. Folders
             and files may be on a store.

@@ -36,6 +36,15 @@ class InBatchContrastive(Loss):
     Shapes: outputs (N, K, D), the embeddings of the query, the positive and K - 2 hard negatives. Targets (N, K) are
     IDs that are equal for equal texts, and 0 for an absent hard negative. The task "text_pairs" supplies both.
 
+    If all rows of an update form one group, allreduce gathers the embeddings of all workers, and tree aggregation runs
+    a second job and forward pass per step. Microbatches and gradient accumulation keep the gradient exact, at the cost
+    of another forward pass. A group of a fixed `group_size` runs on one worker, without microbatches. Validation and
+    `evaluate` use groups of 32 rows. So does a fit with a custom network or strategy, `training.virtual_workers`,
+    `training.scale_lr` or `strategy.redundant`.
+
+    The text columns may differ in `max_length` and `prompt`. If the encoder's pooling excludes the prompt, all prompts
+    must have the same number of tokens.
+
     Args:
         scale: Factor on the cosine similarities, the inverse of the temperature.
         group_size: Approximate number of rows that are compared with each other. `fit` divides each minibatch into

@@ -101,6 +101,8 @@ def from_onnx(
     `fit` accepts the result, or its `net`, and starts from the imported weights. If its loss takes logits, it removes a
     final softmax or sigmoid, and predictions are still probabilities.
 
+    Keras exports `BatchNormalization` as a scale and a shift, or folds it into a preceding `Conv2D` that has no bias.
+
     Args:
         source: File path, serialized bytes or ModelProto.
         in_shape: Shape of one sample in ONNX axis order. Required if the model has dynamic dimensions besides the

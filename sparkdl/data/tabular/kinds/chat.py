@@ -45,6 +45,16 @@ class Chat(PretrainedKind):
     A fit gives this kind to the feature of the task "generation". In training, the label is the answer to the last
     message, and all messages of the role "assistant" are learned. A prediction replaces a final message of that role.
 
+    A message's content may be a list of text parts. Columns of images or ratings are not read, and a label after a chat
+    that already ends with an answer causes a warning. List the columns "system" and "history" in `features` if the data
+    has only one other column of strings, or a column of messages with "role". To keep equal chats on one side of the
+    validation split, use another column as the key.
+
+    A template is rejected if its tokens before an answer differ between training and generation. A template that needs
+    a date gets 1 July 2025, also in an export, so that answers are reproducible. Markup that precedes every answer,
+    such as "</think>", is removed from predictions, except by models of releases before 0.9.0. Tokens follow
+    `tokenizer.json`. For SmolLM2, transformers 5.27 deviates from that file where whitespace precedes a digit.
+
     Args:
         encoder: Hugging Face name or folder of a language model with a chat template.
         tune: Always "lora".

@@ -151,6 +151,10 @@ class Text(PretrainedKind):
 
     Null and blank strings are missing values.
 
+    A column of strings without a declared kind is read as text in two cases, judged by its first 1,000 rows: the
+    strings average at least 4 words and 80 % are distinct, or they average at least 8 words and 30 % are distinct. In a
+    model that `fit` has created, the markers of `DataSpec.missing`, such as "NA", are read as blank texts.
+
     Args:
         encoder: Hugging Face model name or local folder. Without it, n-grams are used and nothing is downloaded.
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.

@@ -36,6 +36,17 @@ class TaggedText(Text):
 
     A fit gives this kind to the feature of the task "tagging". The arguments are those of `Text`, and `max_length` is
     the length of a window.
+
+    A string is split into words at white space and punctuation, for every tokenizer. Each emoji is one word, and so is
+    each character of a script without spaces, such as Chinese, Japanese or Thai. A word gets the tag that is predicted
+    for its first token. The `start` and `end` of a predicted entity count characters. For a list of words, they refer
+    to the words joined by spaces. `sparkdl predict` writes the entities as "prediction_spans" if the input has a column
+    "spans", and MLflow's `spark_udf` returns a struct of "prediction" and "spans".
+
+    Labels with offsets may be triples, objects with "start", "end" and "label", or spaCy's list under "entities". If
+    entities overlap, the longest is kept. In a CoNLL file without a header, the column of tags gets the name in
+    `label`, and a CoNLL-U file has its standard columns. In data with one word per row, the column "sentence_id" or
+    "Sentence #" identifies the sentence, and a single Spark task joins the rows.
     """
 
     token_bytes = BAG_ENTRY.itemsize
