@@ -13,6 +13,7 @@ from sparkdl._text import format_names, mark_macro
 from sparkdl.dashboard.curves import draw_curves
 from sparkdl.defaults.sources import DEFAULT
 from sparkdl.train.callbacks.progress import NOT_SHOWN, format_duration, format_epoch_line, format_metric
+from sparkdl.train.titles import LOSS_NOTE
 
 MAX_TEXT_CHARS = 800
 MAX_SETTINGS = 60
@@ -127,4 +128,5 @@ def _shorten(text: str) -> str:
 def _load_macros() -> Any:
     environment = jinja2.Environment(autoescape=True, trim_blocks=True, lstrip_blocks=True)
     environment.filters["short"] = _shorten
+    environment.globals["loss_note"] = LOSS_NOTE
     return environment.from_string((files("sparkdl.dashboard") / "assets" / "card.html").read_text("utf-8")).module

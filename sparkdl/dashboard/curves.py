@@ -7,9 +7,9 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from sparkdl._text import mark_macro
 from sparkdl.dashboard.axis import Axis
 from sparkdl.train.callbacks.progress import NOT_SHOWN
+from sparkdl.train.titles import format_title
 
 MAX_POINTS = 100  # per curve
 # The plot area in pixels, within the view box of assets/card.html.
@@ -43,7 +43,7 @@ def draw_curves(record: Mapping[str, Any]) -> list[Chart]:
             curves["training"] = earlier + updates
         if any(curves.values()):
             averaged = {key: _average_runs(points) for key, points in curves.items() if points}
-            charts.append(_lay_out(name + mark_macro(name), averaged))
+            charts.append(_lay_out(format_title(name), averaged))
     return charts
 
 

@@ -15,6 +15,7 @@ import jinja2
 from sparkdl._compat import check_format_version
 from sparkdl.dashboard.collector import FORMAT_VERSION
 from sparkdl.errors import InvalidValueError
+from sparkdl.train.titles import ACRONYMS, LOSS_NOTE, TITLES
 
 SCRIPTS = ("dom.js", "chart.js", "panels.js", "workers.js", "network.js", "evaluation.js", "compare.js", "main.js")
 
@@ -48,7 +49,8 @@ def _load_template() -> jinja2.Template:
     def read_asset(name: str) -> str:
         return (files("sparkdl.dashboard") / "assets" / name).read_text("utf-8")
 
-    script = "\n".join(map(read_asset, SCRIPTS))
+    wording = {"titles": [*TITLES.items()], "acronyms": [*ACRONYMS.items()], "lossNote": LOSS_NOTE}
+    script = "\n".join(['"use strict";', f"const WORDING = {json.dumps(wording)};", *map(read_asset, SCRIPTS)])
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined)
     environment.policies["json.dumps_kwargs"] = {"allow_nan": False, "separators": (",", ":")}

@@ -14,6 +14,7 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl._text import format_table, mark_macro
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.train.titles import format_title
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -169,7 +170,7 @@ class History:
             values = [r.get(key, math.nan) for r in self.records]
             if points := [(e, value) for e, value in zip(epochs, values, strict=True) if math.isfinite(value)]:
                 ax.plot(*zip(*points, strict=True), color=colour, label=label, lw=1.8, marker=marker, ms=3.5)
-        ax.set_title(escape_label(name.replace("_", " ") + mark_macro(name)), fontsize=11, loc="left")
+        ax.set_title(escape_label(format_title(name)), fontsize=11, loc="left")
         ax.set_xlabel("epoch")
         ax.locator_params(axis="x", integer=True)
         ax.grid(alpha=0.25, lw=0.6)

@@ -1,5 +1,3 @@
-"use strict";
-
 // DOM and formatting helpers. Data is always inserted as text, never parsed as HTML.
 
 function populate(element, attributes, children) {
@@ -43,9 +41,22 @@ function formatDuration(seconds) {
   return `${Math.floor(hours / 24)} ${hours < 48 ? "day" : "days"} ${hours % 24} h`;
 }
 
-const capitalize = (text) => (/^(auc|r?mse|mae|r2)$/.test(text) ? text.toUpperCase() : text.charAt(0).toUpperCase() + text.slice(1).replace(/ iou$/, " IoU"));
+const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** Turn a metric name into a label: val_top_5 -> validation top 5, and f1 -> f1 (macro). */
-const title = (name) => name.replace(/^(val_|training_)?(f1|precision|recall)$/, "$& (macro)").replace(/^val_/, "validation ").replaceAll("_", " ");
+// page.py defines WORDING from the tables in train/titles.py.
+const TITLES = new Map(WORDING.titles);
+const ACRONYMS = new Map(WORDING.acronyms);
+
+/** Turn a logged key into a label: val_top_5 -> validation top 5, and rmse/age -> RMSE: age. */
+function title(key) {
+  const [, split, name, target] = key.match(/^(val_|training_)?([^/]*)\/?(.*)$/s);
+  const prefix = { val_: "validation ", training_: "training " }[split] ?? "";
+  const words = TITLES.get(name) ?? name.split("_").map((word) => ACRONYMS.get(word) ?? word).join(" ");
+  return prefix + words + (target && `: ${target}`);
+}
+
+/** Explain how the loss differs from the log loss, if both are among these metrics. */
+const lossNote = (names) => (names.includes("loss") && names.includes("log_loss") ? h("div", { class: "soft" }, WORDING.lossNote) : "");
+
 /** Label a metric of the history with its rows: loss -> training loss. */
 const splitTitle = (name) => title(name.startsWith("val_") ? name : `training_${name}`);

@@ -1,6 +1,6 @@
 // Header and metric charts. Each panel is created once and returns {root, show(fit)}.
 
-const NO_METRICS = new Set(["epoch", "step", "rows", "lr", "seconds", "samples_per_s", "slowest_rank", "skipped"]);
+const NO_METRICS = new Set(["epoch", "step", "rows", "lr", "seconds", "samples_per_s", "slowest_rank", "skipped", "meetings"]);
 const STATUS = { preparing: "preparing", training: "training", finishing: "finishing", done: "finished", stopped: "stopped", failed: "failed" };
 
 /** Say whether the workers ran compiled kernels or the NumPy fallback. */
@@ -75,6 +75,7 @@ function verdictPanel() {
         h("div", { class: "scroll" }, h("table", {},
           h("thead", {}, h("tr", {}, ["", ...names].map((name) => h("th", { scope: "col" }, title(name))))),
           h("tbody", {}, row(verdict.is_refitted ? "Model of the earlier rows" : "Saved model", verdict.metrics), row(baselineName, verdict.baseline), later))),
+        lossNote(names),
         ...verdict.warnings.map((text) => h("p", {}, `${capitalize(text)}.`)),
         overTime.root,
       );
@@ -107,6 +108,7 @@ function chartsPanel() {
     if (!chartsByName.has(name)) {
       chartsByName.set(name, new LineChart(capitalize(title(name)), options));
       root.append(chartsByName.get(name).root);
+      chartsByName.get(name).root.append(lossNote(["loss", name]));
     }
     return chartsByName.get(name);
   };

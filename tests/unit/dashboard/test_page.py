@@ -6,12 +6,23 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from sparkdl.dashboard.card import render_model_card
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
 from sparkdl.train import TrainState
+from sparkdl.train.titles import LOSS_NOTE, format_title
 from tests.support.browser import opened
 
 MARKUP = "</script><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">{{ 1 }}&amp;"
+TITLES = {
+    "sent_mb": "data sent by one worker (MB per epoch)",
+    "staleness_max": "maximum staleness (updates)",
+    "f1": "F1 (macro)",
+    "mean_iou": "mean IoU",
+    "rmse/unit_price": "RMSE: unit_price",
+    "log_loss": "log loss",
+    "constructor": "constructor",  # a custom metric, named like a property of every JavaScript object
+}
 
 
 def record_fit(name: str = "digits") -> Collector:
@@ -37,6 +48,29 @@ def test_markup_in_names_is_rendered_as_text(tmp_path: Path) -> None:
     assert "<title>Training report" in dom
     assert "<img" not in dom
     assert len(re.findall(r'<path class="line', dom)) >= 5
+
+
+def test_titles_spell_out_keys_and_units() -> None:
+    assert {key: format_title(key) for key in TITLES} == TITLES
+
+
+@pytest.mark.parametrize(("metric", "is_explained"), [("log_loss", True), ("accuracy", False)])
+def test_card_explains_the_loss_beside_the_log_loss(metric: str, is_explained: bool) -> None:
+    outcome = {"verdict": None, "saved": {"epoch": 1, "loss": 0.5, metric: 0.4}, "parameters": 1, "networks": 1}
+    assert (LOSS_NOTE in render_model_card("y", ["x"], outcome, None)) == is_explained
+
+
+@pytest.mark.long
+def test_page_has_the_same_titles_and_explains_the_log_loss(tmp_path: Path) -> None:
+    fit = record_fit().to_json()
+    fit["records"] = [record | dict.fromkeys([*TITLES, "meetings"], 1.0) for record in fit["records"]]
+    metrics = {"loss": 0.5, "log_loss": 0.4}
+    fit["verdict"] = {"summary": "better", "metrics": metrics, "baseline": metrics, "warnings": []}
+    dom = opened(render_page({"fits": [fit]}), tmp_path)
+    captions = re.findall("<figcaption><b>(.*?)</b>", dom)
+    assert {title[0].upper() + title[1:] for title in TITLES.values()} <= set(captions)
+    assert "Meetings" not in captions  # the former name of "rounds"
+    assert dom.count(f">{LOSS_NOTE}</div>") == 2  # below the verdict and below the chart
 
 
 def test_embedded_data_cannot_close_the_script_element() -> None:
