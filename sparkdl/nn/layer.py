@@ -197,6 +197,17 @@ class Layer(ABC):
 
     Arrays are batch-first and channels-last. The shapes in `out_shape` and `declare_params` exclude the batch axis.
 
+    Follow these rules in a `forward` that is differentiated automatically:
+
+    - Build arrays with `np.stack`, `np.concatenate` or `np.zeros_like`, not with `np.array` or `np.zeros`.
+    - Call another layer with `nn.apply_layer(layer, p["name"], x, ctx)`, and declare its parameters with the prefix
+      "name/".
+    - Do not modify a parameter in place. During training, `a += b` means `a = a + b`, so other names for `a` keep the
+      old values.
+    - Use `nn.stop_gradient(x)` for a value that gets no gradient.
+    - Draw random numbers from `ctx.rng` if `ctx.train` is set.
+    - To update a buffer, write `backward` by hand.
+
     Example:
         >>> from dataclasses import dataclass
         >>> from sparkdl import nn

@@ -233,7 +233,10 @@ class DenoisingTask(NetworkTask):
 
 
 class Anomaly(DenoisingTask):
-    """Scores a row by the noise that a denoiser without a bottleneck finds in it, and by its extreme values."""
+    """Scores a row by the noise that a denoiser without a bottleneck finds in it, and by its extreme values.
+
+    Categories beyond the 1,022 most frequent of a column count as new. By default, a later date is not unusual.
+    """
 
     name = "anomaly"
     network = "anomaly"

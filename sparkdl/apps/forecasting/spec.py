@@ -27,6 +27,19 @@ DATE = re.compile(r"(\d{4})-(\d\d?)-(\d\d?)|(\d{4})(0[1-9]|1[0-2])([0-2]\d|3[01]
 class TimeSeries(HistorySpec):
     """Names the columns of a table of time series, for the "forecaster" network.
 
+    Times may be pandas periods, or strings such as "31/01/2024" and "2024Q1". Integers are steps, or dates such as
+    20240131. Set `frequency="1"` if numbers that look like dates count steps.
+
+    Aggregated steps are labeled by their start, and weeks start on Monday. If the table ends within a step, that step
+    is left out and the forecast starts with it, because its sum would be too low.
+
+    If a nonnegative series has had only gaps or zeros at some hours or weekdays for eight weeks, it is forecast as 0 at
+    those times. If at most 5 % of the training values are negative, a series without negative values gets no negative
+    forecasts. The mean is estimated separately from the quantiles, and can be far below them for an item that has not
+    sold for a long time.
+
+    A `static` column of strings keeps its 64 most frequent values, and a `future` column keeps 12.
+
     Args:
         series: Column or columns that identify a series, or None if the table has only one.
         time: Column of timestamps, dates, strings, or integers. Steps without a row are gaps, not zeros.

@@ -26,6 +26,15 @@ class TabularModelPreset(Preset):
 
     The defaults cover layer sizes, the batch size, the optimizer, warm-up, cosine decay and early stopping.
 
+    A network of over 2 million parameters is not bagged, and neither is a table of over 33 million encoded values. If
+    anything but early stopping ends the first network, no others are trained. `model.embed` returns the last hidden
+    layer of every network, so set `bags`, `members` and `hidden` for a fixed width. Above 2 million rows, the default
+    network is wider.
+
+    With `effort="best"`, eight variants train on four folds each, and their out-of-fold predictions select the
+    ensemble. The first network gives the history and the verdict, but is not part of the model. That effort is ignored
+    above 100,000 training rows, for very large networks and with n-gram text.
+
     Args:
         args: Arguments of `nn.zoo.tabular` that override the preset's.
     """

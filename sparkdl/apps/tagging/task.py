@@ -40,7 +40,12 @@ SPAN = pa.struct(
 
 
 class Tagging(PositionClasses):
-    """Predicts class probabilities (T, K) from a list of T words or steps. The label is a list of T classes."""
+    """Predicts class probabilities (T, K) from a list of T words or steps. The label is a list of T classes.
+
+    `fit` infers this task if the labels are as long as a list feature and some of them repeat a class. Fixed attributes
+    of the items, such as the departments of a basket's products, stay a set of tags unless nearly every row has one of
+    the tags. A row whose two lists differ in length is invalid.
+    """
 
     name = NAME
     excluded_operations = ("ensembles", "distillation")

@@ -2,6 +2,9 @@
 
 `RDD.toDF` takes the types from the first rows, and turns later values of another type into nulls. Here one job reads
 all rows for their types, and sends only those types to the driver.
+
+A field that an element lacks is null, and a nested dict is a struct. In a pair of two vectors, the first holds the
+features. Vectors are NumPy arrays, lists, or the vectors of `pyspark.ml` and `pyspark.mllib`.
 """
 
 from __future__ import annotations

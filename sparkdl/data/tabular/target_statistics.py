@@ -91,6 +91,9 @@ class _Table(NamedTuple):
 class TargetStatistics:
     """The label sums of G groups of J keys, and their conversion to network inputs.
 
+    A label is one number, or the shares of up to 7 classes. Retraining adds each partition to the sums once.
+    Fine-tuning cannot tell which rows are new, so it keeps the stored sums or the new sums, whichever have more rows.
+
     Attributes:
         vocabularies: The values that have a key, by column name. They include those too rare for an embedding.
         groups: For each group, the positions of its two or three keys, counted from 1. A single key is paired with 0.
