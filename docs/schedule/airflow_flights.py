@@ -46,7 +46,7 @@ with DAG(
     fail_run = BashOperator(task_id="fail_run", bash_command="exit 1", trigger_rule="one_failed", retries=0)
     [predict, retrain, monitor] >> fail_run
 
-if __name__ == "__main__":  # run once: python airflow_flights.py 2013-01-08
+if __name__ == "__main__":  # run once: python airflow_flights.py 2013-02-02
     import sys
 
     run = dag.test(logical_date=datetime.fromisoformat(sys.argv[1]).replace(tzinfo=UTC))

@@ -1,6 +1,6 @@
 """Run `sparkdl predict`, `sparkdl retrain` and `sparkdl monitor` on one partition, in that order.
 
-    python docs/schedule/nightly.py conf/retrain-adaptive.toml --as-of 2013-01-08
+    python docs/schedule/nightly.py conf/retrain-adaptive.toml --as-of 2013-02-01
 
 Scoring comes first, so that the version that scores a partition has not learned it. Monitoring comes last, so that it
 ignores the labels that retraining has just quarantined. A step that crashes, is killed or conflicts with another

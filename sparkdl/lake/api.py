@@ -38,6 +38,29 @@ def retrain(
 
     A failed run leaves the registry unchanged, apart from an entry in its run history.
 
+    The adaptive policy fits a new model on all partitions if the features, their encoding, the network or the loss have
+    changed, if an empty column has gained values, or if a new tag has appeared. In the following cases it also tries a
+    new model, but discards that model if it is probably worse than the update:
+
+    - An update has not learned a new class.
+    - A tenth of a column's new values are well outside the column's range.
+    - The history has doubled, or most of a large vocabulary is no longer in use.
+
+    docs/retraining.md gives the four rules of a promotion. They have these special cases:
+
+    - With fewer than 10 held-out rows, the adaptive policy warns and skips rule 1. The holdout policy rejects the
+      candidate.
+    - If the metric is undefined, as is the AUC of one class, the adaptive policy warns, and promotes unless
+      `evaluation.floor` is set. The holdout policy stops the run.
+    - After a sudden change, a candidate may gain on the new partitions and lose on the earlier ones. The adaptive
+      policy skips rules 1 and 4 if the gain is at least a quarter of the loss.
+    - For a new class, the adaptive policy skips rule 1 if `evaluation.confidence` is below 0.5. Both policies warn
+      until held-out rows prove that the class is learned.
+    - If the two versions cannot score the same rows, the candidate only has to reach `evaluation.floor` and match a
+      constant prediction.
+    - Both policies warn of a candidate that is worse than a constant prediction. The adaptive policy rejects it if it
+      is also worse than production, except after a sudden change.
+
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
         as_of: Last partition to consider, such as "2013-02-01". If a run for this value has already completed, its

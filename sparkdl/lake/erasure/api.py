@@ -56,6 +56,8 @@ def erase(
     version's settings, and is promoted even if production is pinned. Stored predictions and request logs are not
     changed. After a crash, call the function again.
 
+    Up to 8 runs are repeated, or up to 16 with a label delay. The first of them trains from scratch.
+
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
         confirm: True to proceed, False to only list, or a function that receives the list and decides.

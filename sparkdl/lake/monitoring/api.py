@@ -37,6 +37,13 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
     The result is added to the registry's report. Only partitions whose predictions or labels have changed since
     the last call are read.
 
+    Forecasters are measured by the mean absolute error, and recommenders by the hit rate. Anomaly detectors and
+    autoencoders have no metric. The metric is withheld if over 1% of the rows have a key with several labels. If the
+    labels come from the stored predictions, score a partition again after correcting its labels.
+
+    Times and Spark ML vectors are checked only for missing values. Two swapped columns with the same distribution show
+    only in the metric. A pinned version gets a note instead of the alert `stale_retraining`.
+
     Args:
         config: Configuration with `[lake]`, `[registry]` and `[monitor]` sections, or the path of its TOML file.
         as_of: Last partition to consider, such as "2013-02-01". If an earlier call had a later one, nothing is stored.

@@ -1,4 +1,9 @@
-"""The report's verdict on a model's health, and what a person must do about it."""
+"""The report's verdict on a model's health, and what a person must do about it.
+
+A model is unhealthy if it has no production version, if its metric has become worse, or if the last run failed or was
+stopped. It needs attention after another alert, an overdue run, three rejections in a row, a quarantine, an unlearned
+class or deleted rows. Without a current result of the monitor, its health is unknown.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import json
 import re
 import shlex
 import shutil
@@ -89,8 +90,14 @@ def test_commands_run_on_the_shared_session(
     tested_without_spark = list_local_commands("docs/quickstart.md")
     for arguments in list_local_commands(page):
         if arguments not in tested_without_spark:
-            require_success(*arguments)
+            printed = require_success(*arguments)
+            if arguments[0] == "retrain":
+                assert "predicts the same label" not in printed
     assert [path for path in outputs if not (tmp_path / "out" / path).exists()] == []
+    for path in tmp_path.glob("out/registry/*/nights/*.json"):
+        evaluation = json.loads(path.read_text())["evaluation"]
+        assert evaluation["score"]["challenger"] < 0.9 * evaluation["baseline"]
+        assert evaluation["warnings"] == []
 
 
 @pytest.fixture(scope="module")
