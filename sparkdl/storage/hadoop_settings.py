@@ -2,6 +2,16 @@
 
 Every setting that decides where data goes, as whom, or how it is protected is either translated or reported. Tuning
 settings, such as buffer sizes, are ignored.
+
+- S3A: keys, the standard credential providers, the endpoint, the proxy, requester pays and server-side encryption are
+  applied, also per bucket. Assumed roles, custom providers, client-side encryption and access points are refused.
+  Writing is refused with a default ACL, a storage class or extra headers.
+- ABFS: an account key, a fixed SAS token, an OAuth client secret, and a managed or workload identity are applied, also
+  per account. Other providers are refused.
+- GCS: a JSON key file and the proxy are applied. Other authentication types, impersonation and encryption keys are
+  refused.
+
+pyiceberg and PyArrow take little more than the keys, the endpoint and the region.
 """
 
 from __future__ import annotations

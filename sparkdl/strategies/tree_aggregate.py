@@ -69,6 +69,10 @@ class TreeAggregate(Strategy):
     The result equals single-worker training up to rounding, for any number of workers. Spark retries failed tasks. A
     job is also retried if one task takes several times as long as any earlier task.
 
+    With P workers and n bytes of weights, a tree of depth d takes d * (s + ceil(P ** (1 / d)) * (a + n * (b + 1 / r)))
+    seconds per step, plus about n * b for the broadcast. Here s is the latency of a Spark stage, a the latency of a
+    message, b the time to send a byte, and r the bytes per second that a task deserializes and adds.
+
     Args:
         depth: Number of levels of the reduction tree. 0 picks the fastest depth that fits `spark.driver.maxResultSize`.
         timeout_s: Time after which a task is always considered hung.

@@ -1,4 +1,8 @@
-"""Deciding whether a fit balances each minibatch among the workers by token count."""
+"""Deciding whether a fit balances each minibatch among the workers by token count.
+
+A fit is not balanced if it has batch normalization, a fine-tuned image encoder or a teacher for distillation, or if its
+defaults are older than version 10.
+"""
 
 from __future__ import annotations
 

@@ -42,6 +42,10 @@ class ModelParallel(PeerStrategy):
     only the weights, gradients and optimizer state of its partition. The result equals single-worker training up to
     rounding, except that batch normalization works per local microbatch and dropout masks depend on the grid.
 
+    For B rows, a sharded layer from d to k features sends about 2 * B * (d + k) values, whereas data parallelism sends
+    twice the layer's weights. If `pipeline="auto"` picks several stages, the data is read twice and needs twice the
+    scratch space.
+
     Args:
         pipeline: Number of stages. "auto" picks the fastest number that fits in memory, estimated from FLOP counts.
         tensor: Number of tensor-parallel workers per stage.
