@@ -1,6 +1,6 @@
-"""Preparation of a network for scoring.
+"""Conversion of a network into a faster one for inference, with fused layers and packed weights.
 
-Containers are flattened to the steps of an imported graph, so that `fuse_products` serves both.
+Nested containers are first flattened to the kind of steps that an imported graph has, so `fuse_products` handles both.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FLOAT32 = np.dtype(np.float32)
 
 @dataclass(frozen=True, eq=False)
 class _Prepared(Layer):
-    """Computes the outputs of a network in evaluation mode, with the weights that `compute` holds."""
+    """A network optimized for inference. `compute` holds the weights, so `forward` ignores its parameters."""
 
     compute: Callable[[Array, Ctx], Array]
 
@@ -58,7 +58,7 @@ def prepare_network(net: Layer, p: Params) -> Layer:
 
 
 def _prepare_graph(graph: OperatorGraph, p: Params) -> Layer:
-    """Run the steps that depend on no input now, and fuse the others."""
+    """Optimize an imported graph for inference: precompute the steps that depend on no input, and fuse the others."""
     variables = graph._bind_variables(p, FLOAT32)
     constants = dict(variables)
     results = [y.name for y in graph.outputs]
@@ -112,8 +112,9 @@ def _flatten(layer: Layer, p: Params, x: str, steps: list[Step]) -> str:
     if type(layer) is Checkpointed:
         return apply("block", layer.block, x)
     if type(layer) is Graph:
-        inputs = add("call", layer.split_named_inputs, x)
-        values = {name: add("call", itemgetter(name), inputs) for name in layer._list_input_names()}
+        # The interpreter would round the float64 inputs that a step takes from a dict, but not those from a tuple.
+        inputs = add("call", lambda batch: tuple(layer.split_named_inputs(batch).values()), x)
+        values = {name: add("call", itemgetter(i), inputs) for i, name in enumerate(layer._list_input_names())}
         layers = layer._map_node_names_to_layers()
         for node in layer.nodes:
             merged = merge(node.merge, [values[name] for name in node.inputs])

@@ -13,6 +13,7 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.compiled import blas
+from sparkdl.inputs import Inputs
 from sparkdl.nn import preparation
 from sparkdl.nn.operators import products
 from sparkdl.nn.operators.program import Argument, Step, Variable
@@ -135,6 +136,14 @@ def test_containers_are_fused(name: str, fused_steps: list[list[Step]]) -> None:
     assert len(fused_steps) == 1
     assert len(fused_steps[0]) <= remaining + 1
     assert len(model.predict(params, x[:0])) == 0
+
+
+def test_float64_inputs_of_a_graph_are_not_rounded(fused_steps: list[list[Step]]) -> None:
+    inputs = (nn.Input("start", (2, 2, 1)), nn.Input("end", (2, 2, 1)))
+    duration = nn.Node("duration", ("end", "start"), nn.Conv2D(8, 1), merge="subtract")
+    model, params, x = draw(nn.Graph((duration,), "duration", inputs), Inputs(inputs))
+    check(model, params, x.astype(np.float64) + 1e9)
+    assert len(fused_steps) == 1
 
 
 def test_changed_weights_are_prepared_again(fused_steps: list[list[Step]]) -> None:
