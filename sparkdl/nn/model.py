@@ -222,8 +222,9 @@ class Model:
         Args:
             params: The model's parameters as one flat vector of length `layout.size`.
             x: Inputs of shape (N, *in_shape).
-            prepare: Whether a convolutional or imported network folds BatchNorm, fuses activations and keeps a packed
-                copy of its weights, which speeds up this call and later ones. The copy is renewed if `params` change.
+            prepare: Whether to optimize a convolutional or imported network for repeated calls, by folding BatchNorm,
+                fusing activations and keeping a rearranged copy of the weights. The copy is rebuilt if `params` change.
+                The outputs differ only by rounding.
 
         Returns:
             The raw outputs (N, *out_shape), such as logits, in the dtype of `params`.

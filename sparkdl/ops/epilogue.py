@@ -19,7 +19,7 @@ ACTIVATIONS = (*FUSED_ACTIVATIONS, "gelu")
 
 
 class Epilogue(NamedTuple):
-    """The end of a product y: activation(y + residual).
+    """The operations applied to the result y of a matrix product or convolution: activation(y + residual).
 
     Args:
         residual: A C-contiguous array with the size and the dtype of y, or None.
@@ -35,7 +35,7 @@ NO_EPILOGUE = Epilogue()
 
 @dispatch_to("sparkdl.ops.fast.epilogue")
 def apply_epilogue(y: Array, epilogue: Epilogue) -> Array:
-    """Apply an epilogue to y in place, and return y."""
+    """Replace y by activation(y + residual) in place, and return y."""
     if epilogue.residual is not None:
         y += epilogue.residual.reshape(y.shape)
     if epilogue.activation != "gelu":
@@ -45,7 +45,10 @@ def apply_epilogue(y: Array, epilogue: Epilogue) -> Array:
 
 
 def pack_columns(W: Array, scale: Array, groups: int = 1) -> Array:
-    """Copy W (K, M), times its columns' scales (M,), into panels (groups, count, K, P) as wide as a register tile."""
+    """Rearrange the weights W (K, M) for `convolve_packed`, and multiply each column by its entry of `scale` (M,).
+
+    The result (groups, count, K, P) holds zero-padded panels of P columns, which is the width of a register tile.
+    """
     width = (4 if has_avx512() else 1) * BYTES // W.itemsize
     size = len(scale) // groups
     panels = allocate_aligned((groups, -(-size // width), len(W), width), W.dtype)

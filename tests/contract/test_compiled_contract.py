@@ -12,10 +12,12 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
+from sparkdl.ops.activation import FUSED_ACTIVATIONS
 from sparkdl.ops.conv import POINTWISE, conv2d, conv2d_grad_data, conv2d_grad_weights
 from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue, apply_epilogue, convolve_packed, pack_columns
 from sparkdl.ops.fast import matmul as products
 from sparkdl.ops.int8 import Int8Matrix, convolve_int8_images, matmul_int8
+from sparkdl.ops.norm import activation_grad_and_sums, batch_norm
 from sparkdl.ops.packed_weights import compute_checksum
 from sparkdl.ops.softmax import softmax, softmax_grad
 from sparkdl.ops.window import Window
@@ -165,6 +167,18 @@ def assert_matches_numpy(compute: Callable[[], Array], dtype: str) -> None:
     assert (got.dtype, got.shape) == (expected.dtype, expected.shape)
     tolerance = TOLERANCE[dtype] * max(1, np.nanmax(np.abs(expected), initial=0))
     np.testing.assert_allclose(got, expected, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("dtype", TOLERANCE)
+@within("activation", FUSED_ACTIVATIONS[1:])
+def test_batch_norm_with_activations_matches_numpy(activation: str, dtype: str) -> None:
+    rng = np.random.default_rng(0)
+    x, dy = 3 * rng.standard_normal((2, 19, 37)).astype(dtype)
+    mean, scale, shift = rng.standard_normal((3, 37)).astype(dtype)
+    assert_matches_numpy(lambda: batch_norm(x, mean, scale, shift, activation=activation), dtype)
+    backpropagate = functools.partial(activation_grad_and_sums, x, dy, mean, (scale, shift), activation, False)
+    assert_matches_numpy(lambda: backpropagate()[0], dtype)
+    assert_matches_numpy(lambda: backpropagate()[1], dtype)
 
 
 @within("activation", ACTIVATIONS)

@@ -1,6 +1,6 @@
-"""Steps for scoring, in which a convolution or a linear map absorbs the element-wise steps that follow it.
+"""Fusion of convolutions and linear layers with the BatchNorm, residual sum and activation that follow them.
 
-These steps hold arrays and functions, so they are never stored.
+The fused steps are for inference only. They hold arrays and functions, so they are never saved.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ ACTIVATIONS: dict[str, tuple[Any, ...]] = {
 
 @dataclass(frozen=True, eq=False)
 class BoundLayer:
-    """A layer with its parameters."""
+    """A layer and its parameter arrays, passed together as one argument of a step."""
 
     layer: Layer
     p: Params
@@ -67,7 +67,7 @@ def _call(function: Any, *args: Any) -> Any:
 
 @dataclass(frozen=True, eq=False)
 class _Product:
-    """The function activation((x W) scale + bias + residual).
+    """A matrix product or convolution with its fused operations: activation((x W) scale + bias + residual).
 
     Args:
         W: A matrix (K, M) for the last axis of x, or the filters (kh, kw, C, M) of `conv`.
@@ -86,12 +86,12 @@ class _Product:
     activation: str | None = None
 
     def followed_by(self, scale: Any, shift: Any) -> _Product:
-        """Return the product whose outputs are scaled and shifted."""
+        """Return a copy that also multiplies the outputs by `scale` and then adds `shift`."""
         return replace(self, scale=self.scale * scale, bias=self.bias * scale + shift)
 
 
 class _PackedProduct:
-    """A product whose scaled weights have the layout of its kernel."""
+    """Computes a `_Product`, from a copy of its weights that is scaled and rearranged for the kernel only once."""
 
     def __init__(self, product: _Product) -> None:
         W, conv = product.W, product.conv
@@ -134,7 +134,7 @@ class _PackedProduct:
 
 
 def _choose_kernel(product: _Product) -> str:
-    """Return "int8", "packed", "depthwise", or "layer" if one of the algorithms of `Conv2D` is faster or requested."""
+    """Choose the kernel that computes a product: "int8", "packed", "depthwise", or "layer" for `Conv2D.forward`."""
     W, conv = product.W, product.conv
     if isinstance(W, Int8Matrix):
         return "int8"
@@ -150,7 +150,10 @@ def _choose_kernel(product: _Product) -> str:
 
 
 def fuse_products(steps: Sequence[Step], results: Sequence[str], constants: Mapping[str, Any]) -> list[Step]:
-    """Merge each product with constant weights and the steps after it, as long as nothing else reads their values."""
+    """Fuse each convolution or linear step whose weights are constant with the element-wise steps that follow it.
+
+    Fusion stops at a value that has a second reader, or that is one of the graph's `results`.
+    """
     uses = Counter([*results, *(name for step in steps for name in iter_references(step.args))])
     # BatchNorm also returns its statistics, of which a product knows nothing.
     firsts = {step.args[0][1:] for step in steps if step.operator == "getitem" and step.args[1] == 0}
@@ -186,7 +189,7 @@ def _is_reference(arg: Any) -> bool:
 
 
 def _find_product(operator: str, args: Sequence[Any]) -> _Product | None:
-    """Return the product that a step computes, or None if it is none or its weights vary."""
+    """Describe a convolution or linear step with constant weights as a `_Product`. Return None for any other step."""
     if operator == "bound_layer":
         layer, p = args[1].layer, args[1].p
         conv = layer if type(layer) is Conv2D and layer.padding_mode == "zeros" else None
@@ -204,7 +207,10 @@ def _find_product(operator: str, args: Sequence[Any]) -> _Product | None:
 
 
 def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual: bool) -> tuple[_Product, bool] | None:
-    """Return the product that includes a step with these further arguments, and whether the step adds a residual."""
+    """Fuse a product with the step that reads its output. `args` are the step's other arguments.
+
+    Return the fused product and whether the step adds a residual input, or None if the step cannot be fused.
+    """
     layer: Any = args[0].layer if operator == "bound_layer" else None
     if operator == "getitem" or (operator == "dropout" and not args[1]) or type(layer) is Dropout:
         return product, False
@@ -231,7 +237,7 @@ def _absorb(product: _Product, operator: str, args: Sequence[Any], has_residual:
 
 
 def _normalize(product: _Product, vectors: Sequence[Any], eps: float, activation: str | None) -> _Product:
-    """Fold a BatchNorm in evaluation mode, and its activation."""
+    """Fold a BatchNorm (gamma, beta, mean, var) into the scale and bias of a product, and set its activation."""
     gamma, beta, mean, var = vectors
     scale = (1.0 if gamma is None else gamma) / np.sqrt(var.astype(np.float64) + eps)
     folded = product.followed_by(scale, (0.0 if beta is None else beta) - mean * scale)
@@ -239,7 +245,7 @@ def _normalize(product: _Product, vectors: Sequence[Any], eps: float, activation
 
 
 def _spread_over_outputs(value: Any, product: _Product) -> Array | None:
-    """Return a finite constant as one number per output, or None if it is none or varies along another axis."""
+    """Broadcast a finite constant to one number per output channel of a product. Return None if that is impossible."""
     if not (isinstance(value, int | float) or getattr(value, "dtype", None) == np.float32):
         return None
     outputs = product.W.shape[-1]

@@ -29,7 +29,7 @@ RELU, RELU6, HARD_SWISH, SILU, SIGMOID = range(1, len(FUSED_ACTIVATIONS))
 
 
 def can_fuse(x: Array, activation: str | None) -> bool:
-    """Return whether kernels can apply an activation in the dtype of x. Their exponential has single precision."""
+    """Return whether the kernels support an activation for the dtype of x. SiLU and sigmoid need float32."""
     return x.dtype == np.float32 or FUSED_ACTIVATIONS.index(activation) < SILU
 
 
@@ -199,7 +199,7 @@ def _clip_vector(v: Any, high: float) -> Any:
 
 @inline
 def activate_vector(v: Any, activation: int) -> Any:
-    """Apply the activation at a position of `FUSED_ACTIVATIONS` to a SIMD vector."""
+    """Apply the function `FUSED_ACTIVATIONS[activation]` to a SIMD vector."""
     if activation >= SILU:
         gate = elementary.sigmoid_of_vector(v)
         return v * gate if activation == SILU else gate

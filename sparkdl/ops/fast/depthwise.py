@@ -106,7 +106,10 @@ def _filter_images(
 
 
 def _filter_narrow(a: Array, b: Array, size: Pair, win: Window, roles: tuple[int, int, int], out: Array) -> Array:
-    """Compute `out` from the factors a and b of the pass `roles`. A filter gradient is added to `out`."""
+    """Compute a depthwise convolution of narrow images, or one of its gradients, from the operands a and b.
+
+    `roles` is FORWARD, DATA_GRAD or FILTER_GRAD. A filter gradient is added to `out`; other results overwrite `out`.
+    """
     rows, columns = (_list_terms(size, win, roles, axis) for axis in range(2))
     addend = out if roles == FILTER_GRAD else np.zeros((1, 1, 1, a.shape[3]), a.dtype)
     _sum_terms(np.ascontiguousarray(a), np.ascontiguousarray(b), rows, columns, addend, out)
@@ -128,9 +131,9 @@ def _allocate_planes(x: Array, win: Window, columns: Any, out_width: int) -> Arr
 
 @functools.lru_cache(maxsize=1024)
 def _list_terms(size: Pair, win: Window, roles: tuple[int, int, int], axis: int = 0) -> Array:
-    """List the positions along an image axis whose products make each position in the result of a pass.
+    """Tabulate, along one image axis, which products the convolution or gradient `roles` sums for each result.
 
-    A row of the table holds the number of products, the first position in both factors, and the steps of both.
+    A row of the table holds the number of products, the first index in each operand, and the step in each operand.
     """
     lengths = size[axis], win.kernel[axis], win.out_size(size)[axis]
     tap, out = np.indices(lengths[1:]).reshape(2, -1)
@@ -241,9 +244,9 @@ def _add_filter_grad(x: Real4, dy: Real4, geometry: Index1, planes: Real4, sums:
 
 @kernel
 def _sum_terms(a: Real4, b: Real4, rows: Index2, columns: Index2, addend: Real4, out: Real4) -> None:
-    """Write the sums of products that two tables list, plus `addend`, which is `out` itself or one pixel.
+    """Sum the products of a and b that the tables of `_list_terms` select, add `addend`, and write to `out`.
 
-    If b or `out` has one image, all images of a share it.
+    `addend` is `out` itself or one pixel. If b or `out` has one image, all images of a share that image.
     """
     n, height, width, c = a.shape
     lanes = count_lanes(a)

@@ -72,7 +72,7 @@ def _reciprocal_of_vector(x: Any) -> Any:
 
 @inline
 def sigmoid_of_vector(x: Any) -> Any:
-    """Compute 1 / (1 + e^-x) for a float32 SIMD vector. Kernels for float64 can contain the call, which gives NaN."""
+    """Compute 1 / (1 + e^-x) for a float32 SIMD vector. For a float64 vector, the call compiles but returns NaN."""
     if not isinstance(sum_of_elements(x), np.float32):  # decided during compilation
         return fill_vector(x, np.nan)
     least = fill_vector(x, -128 / LOG2_E)  # 2^128 is infinite, so the result is 0

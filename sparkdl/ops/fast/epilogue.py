@@ -52,18 +52,18 @@ CDF_LIMIT = 5.4
 
 
 def supports_epilogue(x: Array, epilogue: Epilogue) -> bool:
-    """Return whether kernels can apply an epilogue in the dtype of x. Their activations have single precision."""
+    """Return whether the kernels support an epilogue for the dtype of x. They compute activations only in float32."""
     return epilogue.activation is None or x.dtype == np.float32
 
 
 def unpack_epilogue(y: Array, epilogue: Epilogue) -> tuple[Array, int]:
-    """Return the arguments of a kernel: the residual in the shape of the matrix y or else empty, and the activation."""
+    """Convert an epilogue to kernel arguments: a residual shaped like y (empty if none), and the activation's index."""
     residual = y[:0] if epilogue.residual is None else epilogue.residual.reshape(y.shape)
     return residual, ACTIVATIONS.index(epilogue.activation)
 
 
 def apply_epilogue(y: Array, epilogue: Epilogue) -> Any:
-    """Apply an epilogue to y in place, and return y."""
+    """Replace y by activation(y + residual) in place, and return y."""
     if not (y.size and y.flags.carray and supports_dtypes(y) and supports_epilogue(y, epilogue)):
         return NotImplemented
     row = y.reshape(1, y.size)
@@ -112,9 +112,10 @@ def _pad_images(x: Array, win: Window) -> Array:
 
 @functools.lru_cache(maxsize=128)
 def locate_windows(shape: Shape, win: Window, run: int, channels: int) -> tuple[Pair, Array, Array]:
-    """Return the output size for images (N, H, W, C), and the offsets of their windows after padding.
+    """Locate the sliding windows of images (N, H, W, C) in the flattened, padded batch.
 
-    The last array locates every `run`-th element of a window, of which only the first `channels` count.
+    Return the output's height and width, the offset at which each window starts, and the offsets within a window of its
+    contiguous runs of `run` elements. A window covers the first `channels` channels.
     """
     n, height, width, c = shape
     size = win.out_size((height, width))
@@ -158,7 +159,7 @@ def finish_block(y: Real2, residual: Real2, activation: int, row: int, rows: int
 
 @inline
 def _gelu_of_vector(v: Any) -> Any:
-    """Compute v cdf(v). Without a derivative to compute, this needs no exponential."""
+    """Compute the GELU of a SIMD vector, with a rational approximation of the normal cdf."""
     square = v * v
     p, q = fill_vector(v, P[0]), fill_vector(v, Q[0])
     for coefficient in P[1:]:

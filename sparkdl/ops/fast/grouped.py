@@ -1,7 +1,7 @@
 """Numba kernel for convolutions with narrow groups, as in RegNet and ResNeXt, and for their filter gradient.
 
 The windows of a few pixels are gathered for one group at a time, and multiplied while they are in the cache. Groups
-that would not fill a register are merged, with block-diagonal filters. A NaN then also reaches those neighbors.
+that would not fill a register are merged, with block-diagonal filters. A NaN then spreads to all merged groups.
 """
 
 from __future__ import annotations

@@ -126,7 +126,11 @@ def _multiply(
 
 
 def _quantize_windows(x: Array, win: Window) -> tuple[Array, Array, Array, Array]:
-    """Return the padded images as bytes, the offsets of the windows and of their groups, and each window's scale."""
+    """Pad the images x (N, H, W, C), and quantize each image to bytes.
+
+    Return the bytes, the offset of each window, the offsets of the 16-byte groups within a window, and each window's
+    quantization step and zero point.
+    """
     n, height, width, c = x.shape
     (top, bottom), (left, right) = win.pads
     q = get_scratch_buffer("int8_images", (n, top + height + bottom, (left + width + right) * c), np.uint8)
@@ -150,7 +154,7 @@ def _find_row_range(row: Any, length: int) -> Any:
 
 @exact_inline
 def _measure_row(row: Any, length: int, params: Any, t: int) -> None:
-    """Write the step, the zero point and the inverse step of a row to column t of `params`."""
+    """Write a row's quantization step, zero point and inverse step to column t of `params`."""
     above, below = _find_row_range(row, length)
     span = above + below
     steps = params.dtype.type(STEPS)

@@ -148,16 +148,19 @@ def _load_simd_vector(matrix: Any, row: int, first_col: int) -> Any:
 
 @inline
 def _locate_next_block(stop: int, k: int, c: int) -> int:
-    """Return where the sum of ROWS rows before `stop` at column k starts to prefetch, one vector per row downward.
+    """Return the first offset to prefetch while summing column k of the `ROWS` rows before the row `stop`.
 
-    Together, the sums of all columns then prefetch the memory before their rows in one sequential stream.
+    The caller lowers the offset by one vector per row, so that the prefetches of all columns form a sequential stream.
     """
     return (stop - ROWS) * c - k * ROWS - AHEAD
 
 
 @kernel
 def _sum_columns(x: Real2, factors: Real2, totals: Double2) -> None:
-    """Sum as many equal groups of rows as `totals` has rows. Non-empty `factors` multiply x."""
+    """Add the column sums of x, or of x * `factors` if those are not empty, to `totals`.
+
+    The rows of x form `len(totals)` groups of equal size, and each group has one row in `totals`.
+    """
     c = x.shape[1]
     rows = len(x) // max(1, len(totals))
     for group in range(len(totals) - 1, -1, -1):
