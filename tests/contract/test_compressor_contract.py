@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import pickle
 from dataclasses import dataclass
 from typing import Any
@@ -392,7 +393,7 @@ def test_pickles_and_compares_by_value(case: CompressorCase) -> None:
     c = case.compressor
     assert pickle.loads(pickle.dumps(c)) == c
     assert hash(c) == hash(copy.deepcopy(c))
-    assert eval(repr(c), vars(compress)) == c
+    assert eval(repr(c), dict(inspect.getmembers(compress))) == c
 
 
 @each

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import pickle
 from typing import Any
 
@@ -173,7 +174,7 @@ def test_mixing_preserves_float32(case: TopologyCase) -> None:
 @each
 def test_pickles_and_compares_by_value(case: TopologyCase) -> None:
     assert pickle.loads(pickle.dumps(case.topology)) == case.topology
-    assert eval(repr(case.topology), vars(gossip)) == case.topology
+    assert eval(repr(case.topology), dict(inspect.getmembers(gossip))) == case.topology
 
 
 def test_every_topology_is_catalogued_registered_and_exported() -> None:

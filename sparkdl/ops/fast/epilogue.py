@@ -173,9 +173,18 @@ def _gelu_of_vector(v: Any) -> Any:
 
 @kernel
 def _multiply(
-    x: Real4, starts: Index1, runs: Index1, panels: Real4, bias: Real1, first: int, last: int, residual: Real2,
-    activation: int, y: Real2, queue: Real1,
-) -> None:  # fmt: skip
+    x: Real4,
+    starts: Index1,
+    runs: Index1,
+    panels: Real4,
+    bias: Real1,
+    first: int,
+    last: int,
+    residual: Real2,
+    activation: int,
+    y: Real2,
+    queue: Real1,
+) -> None:
     """Compute the columns of y that belong to a range of panels, in blocks whose weights stay in the L2 cache."""
     groups, per_group, inner, _ = panels.shape
     rows, cols = y.shape

@@ -87,9 +87,14 @@ def uses_vnni() -> bool:
 
 
 def _multiply(
-    x: Array, W: Int8Matrix, bias: Array | None, out: Array | None, epilogue: Epilogue, win: Window | None,
+    x: Array,
+    W: Int8Matrix,
+    bias: Array | None,
+    out: Array | None,
+    epilogue: Epilogue,
+    win: Window | None,
     is_vnni: bool,
-) -> Array:  # fmt: skip
+) -> Array:
     """Multiply the rows of x, or its windows, by W. Threads divide the rows, or the columns if there are few rows."""
     columns, strips = W.shape[-1], W.strips.reshape(len(W.strips), -1)
     windows = None if win is None else _quantize_windows(x, win)
@@ -181,9 +186,20 @@ def _quantize_images(x: Real4, top: int, left: int, q: Byte2, line: int, params:
 
 @kernel_without_fastmath
 def _multiply_windows(
-    y: Real2, residual: Real2, activation: int, strips: Byte2, first: int, last: int, column_params: Real2,
-    is_vnni: int, q: Byte2, starts: Index1, taps: Index1, step: Real1, zero: Real1,
-) -> None:  # fmt: skip
+    y: Real2,
+    residual: Real2,
+    activation: int,
+    strips: Byte2,
+    first: int,
+    last: int,
+    column_params: Real2,
+    is_vnni: int,
+    q: Byte2,
+    starts: Index1,
+    taps: Index1,
+    step: Real1,
+    zero: Real1,
+) -> None:
     """Compute the columns of y that belong to the strips `first` to `last`."""
     for start in range(0, len(y), ROWS):
         rows = slice(start, start + ROWS)
@@ -194,9 +210,19 @@ def _multiply_windows(
 
 @kernel_without_fastmath
 def _quantize_and_multiply(
-    y: Real2, residual: Real2, activation: int, strips: Byte2, first: int, last: int, column_params: Real2,
-    is_vnni: int, x: Real2, q: Byte2, row_params: Real2, starts: Index1,
-) -> None:  # fmt: skip
+    y: Real2,
+    residual: Real2,
+    activation: int,
+    strips: Byte2,
+    first: int,
+    last: int,
+    column_params: Real2,
+    is_vnni: int,
+    x: Real2,
+    q: Byte2,
+    row_params: Real2,
+    starts: Index1,
+) -> None:
     """Compute the columns of y that belong to a range of strips. The rows of a tile are interleaved in groups."""
     terms = x.shape[1]
     for t in range(ROWS):
@@ -222,9 +248,17 @@ def _quantize_and_multiply(
 
 @exact_inline
 def _multiply_rows(
-    y: Any, start: int, left: Any, step: Any, zero: Any, strips: Any, first: int, last: int, column_params: Any,
+    y: Any,
+    start: int,
+    left: Any,
+    step: Any,
+    zero: Any,
+    strips: Any,
+    first: int,
+    last: int,
+    column_params: Any,
     is_vnni: int,
-) -> None:  # fmt: skip
+) -> None:
     """Compute a block of y from the row `start` on. See `build_int8_tile_intrinsic` for the operand `left`."""
     count, columns, strip = len(left[1]), y.shape[1], strips.shape[1]
     groups = strip // (GROUP * COLUMNS)

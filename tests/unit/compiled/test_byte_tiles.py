@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import numba
@@ -20,9 +21,9 @@ def test_tile_matches_integer_matmul(instructions: bool, monkeypatch: pytest.Mon
     tile: Any = build_int8_tile_intrinsic(2, 2)
 
     @numba.njit
-    def run(a: Any, b: Any, c: Any, step: Any, zero: Any, columns: Any, count: int, is_vnni: bool) -> None:
+    def run(left: Any, b: Any, c: Any, step: Any, zero: Any, columns: Any, count: int, is_vnni: bool) -> None:
         right = (b, 0, count * GROUP * COLUMNS, 0)
-        tile((a, 0, 2 * GROUP), right, (c, 3, 40, COLUMNS), (step, zero, 1), (columns, 0, 32), count, is_vnni)
+        tile(left, right, (c, 3, 40, COLUMNS), (step, zero, 1), (columns, 0, 32), count, is_vnni)
 
     rng, groups = np.random.default_rng(1), 5
     a = rng.integers(0, 128, (2, groups * GROUP))
@@ -32,9 +33,11 @@ def test_tile_matches_integer_matmul(instructions: bool, monkeypatch: pytest.Mon
     step, zero, columns = np.array([9, 2, 0.5]), np.array([9, 3, 7.0]), rng.integers(1, 9, (3, 2 * COLUMNS)) / 2
     scale, totals, bias = columns
     expected = (a @ b - zero[1:, None] * totals) * step[1:, None] * scale + bias
-    for is_vnni in {False, byte_tiles.has_vnni()}:
+    starts = np.array([9, 0, GROUP])
+    offsets_of_groups = 2 * GROUP, 2 * GROUP * np.arange(groups)  # as a stride, and as a table
+    for is_vnni, offsets in itertools.product({False, byte_tiles.has_vnni()}, offsets_of_groups):
         c = np.full(3 + 2 * 40, -1.0)
-        run(interleaved, strips, c, step, zero, columns.ravel(), groups, is_vnni)
+        run((interleaved, starts, offsets), strips, c, step, zero, columns.ravel(), groups, is_vnni)
         np.testing.assert_array_equal(c[3:].reshape(2, 40)[:, :32], expected)
         assert (c[:3] == -1).all()
         assert (c[3:].reshape(2, 40)[:, 32:] == -1).all()
