@@ -99,11 +99,12 @@ def test_regrouped_shards_are_rebuilt_from_the_source_unless_it_has_changed(spar
         regrouped = first.reshard(Placement.from_rank_count(1))
     with regrouped:
         expected = summarize(regrouped)
-        regrouped.kept.rdd.cleanShuffleDependencies(blocking=True)  # as if all executors were lost
+        written = regrouped.kept._with_statistics  # Spark cleans no shuffle behind another persisted RDD
+        written.cleanShuffleDependencies(blocking=True)  # as if all executors were lost
         regrouped.rebuild()
         assert summarize(regrouped) == expected
         pq.write_table(table(500), source)
-        regrouped.kept.rdd.cleanShuffleDependencies(blocking=True)
+        written.cleanShuffleDependencies(blocking=True)
         with pytest.raises(TrainingError, match="changed"):
             regrouped.reshard(Placement.from_rank_count(2))
 
