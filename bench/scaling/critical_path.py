@@ -208,7 +208,8 @@ def prepare_workload(name: str, folder: Path, slots: int) -> tuple[Workload, flo
         flights.sample(1_000_000, random_state=0).to_parquet(path, index=False, row_group_size=1 << 17)
         return Workload(path, {"label": "y"}), 0.0
     reviews = pd.read_parquet(require_data("language/reviews.parquet"), columns=["text", "label"])
-    reviews = reviews.sample(10_000 if name == "minilm" else 3_000, random_state=0)
+    reviews = reviews.sample(10_000 if name == "minilm" else 3_000, replace=True, random_state=0, ignore_index=True)
+    reviews["text"] += " " + reviews.index.astype(str)  # so that repeated rows differ
     reviews.to_parquet(path, index=False)
     if name == "minilm":
         return Workload(path, {"net": MINILM, "label": "label"}, real_steps=3, calls=2), 0.0
