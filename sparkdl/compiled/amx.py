@@ -143,23 +143,11 @@ def _emit_pairs(emitter: VectorEmitter, first: Any, second: Any, is_native: Any,
     builder = emitter.builder
     result = cgutils.alloca_once(builder, emitter.vector)
 
-    def convert() -> None:
-        kind = ir.FunctionType(emitter.vector, [emitter.vector] * 2)
-        # The side effect keeps LLVM from moving the instruction out of its branch.
-        pairs = builder.asm(kind, "vcvtne2ps2bf16 $1, $2, $0", "=v,v,v", [first, second], side_effect=True)
-        if not are_neighbors:
-            words = builder.bitcast(pairs, ir.VectorType(ir.IntType(16), 2 * SIDE))
-            order = [i // 2 + SIDE * (i % 2) for i in range(2 * SIDE)]
-            pairs = builder.bitcast(emitter.shuffle_vectors(words, words, order), emitter.vector)
+    def convert(is_native: bool) -> None:
+        pairs = PairEmitter(emitter).round_and_pair(first, second, are_neighbors=are_neighbors, is_native=is_native)
         builder.store(pairs, result)
 
-    def emulate() -> None:
-        terms = [first, second]
-        if are_neighbors:
-            terms = [emitter.shuffle_vectors(first, second, range(start, 2 * SIDE, 2)) for start in (0, 1)]
-        builder.store(PairEmitter(emitter).round_and_pair(*terms), result)
-
-    _emit_either(emitter, is_native, convert, emulate)
+    _emit_either(emitter, is_native, lambda: convert(True), lambda: convert(False))
     return builder.load(result)
 
 

@@ -23,11 +23,24 @@ class PairEmitter(VectorEmitter):
         super().__init__(base.context, base.builder, base.dtype)
         self.integers = self.ir.VectorType(self.int32, self.lanes)
 
-    def round_and_pair(self, even: Any, odd: Any) -> Any:
-        """Emit the pairs of the elements of two vectors, each rounded to the nearest bfloat16 value."""
+    def round_and_pair(self, first: Any, second: Any, *, are_neighbors: bool, is_native: bool) -> Any:
+        """Emit pairs of the elements of two vectors, each rounded to the nearest bfloat16 value.
+
+        A pair is `(first[i], second[i])`, or with `are_neighbors`, two consecutive elements of their concatenation.
+        """
         builder = self.builder
-        lower = builder.lshr(self._round(even), self._fill(16))
-        upper = builder.and_(self._round(odd), self._fill(UPPER_HALF))
+        size = 2 * self.lanes
+        if is_native:
+            kind = self.ir.FunctionType(self.vector, [self.vector] * 2)
+            # The side effect keeps LLVM from moving the instruction out of a branch that guards it.
+            pairs = builder.asm(kind, "vcvtne2ps2bf16 $1, $2, $0", "=v,v,v", [first, second], side_effect=True)
+            words = builder.bitcast(pairs, self.ir.VectorType(self.ir.IntType(16), size))
+            order = [i if are_neighbors else i // 2 + self.lanes * (i % 2) for i in range(size)]
+            return builder.bitcast(self.shuffle_vectors(words, words, order), self.vector)
+        if are_neighbors:
+            first, second = (self.shuffle_vectors(first, second, range(start, size, 2)) for start in (0, 1))
+        lower = builder.lshr(self._round(first), self._fill(16))
+        upper = builder.and_(self._round(second), self._fill(UPPER_HALF))
         return builder.bitcast(builder.or_(lower, upper), self.vector)
 
     def multiply_add_pairs(self, a: Any, b: Any, addend: Any) -> Any:
@@ -50,9 +63,9 @@ class PairEmitter(VectorEmitter):
         bits = builder.bitcast(x, self.integers)
         is_odd = builder.and_(builder.lshr(bits, self._fill(16)), self._fill(1))
         rounded = builder.add(builder.add(bits, self._fill(0x7FFF)), is_odd)
-        if not has_bfloat16_instruction():  # the instruction reads subnormal numbers as zero
-            is_subnormal = builder.icmp_signed("==", builder.and_(rounded, self._fill(EXPONENT)), self._fill(0))
-            rounded = builder.select(is_subnormal, self._fill(0), rounded)
+        # The instruction reads subnormal numbers as zero.
+        is_subnormal = builder.icmp_signed("==", builder.and_(bits, self._fill(EXPONENT)), self._fill(0))
+        rounded = builder.select(is_subnormal, self._fill(0), rounded)
         return builder.select(builder.fcmp_unordered("uno", x, x), self._fill(QUIET_NAN), rounded)
 
     def _fill(self, value: int) -> Any:

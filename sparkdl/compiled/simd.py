@@ -26,6 +26,7 @@ from numba.extending import intrinsic, lower_builtin, models, register_model, ty
 
 from sparkdl.compiled.emitter import BYTES, VectorEmitter
 from sparkdl.compiled.pairs import PairEmitter
+from sparkdl.compiled.precision import has_bfloat16_instruction
 
 
 class PointerType(types.CPointer):
@@ -169,14 +170,13 @@ def multiply_add(emitter: _IntrinsicCallEmitter, a: Any, b: Any, addend: Any) ->
 @_returns_vector
 def round_and_pair(emitter: _IntrinsicCallEmitter, even: Any, odd: Any) -> Any:
     """Round two float32 vectors to bfloat16, and return the pairs `(even[i], odd[i])`."""
-    return PairEmitter(emitter).round_and_pair(even, odd)
+    return PairEmitter(emitter).round_and_pair(even, odd, are_neighbors=False, is_native=has_bfloat16_instruction())
 
 
 @_returns_vector
 def round_and_pair_neighbors(emitter: _IntrinsicCallEmitter, first: Any, second: Any) -> Any:
     """Round the concatenation x of two float32 vectors to bfloat16, and return the pairs `(x[2 i], x[2 i + 1])`."""
-    even, odd = (emitter.shuffle_vectors(first, second, [*range(start, 2 * emitter.lanes, 2)]) for start in (0, 1))
-    return PairEmitter(emitter).round_and_pair(even, odd)
+    return PairEmitter(emitter).round_and_pair(first, second, are_neighbors=True, is_native=has_bfloat16_instruction())
 
 
 @_returns_vector

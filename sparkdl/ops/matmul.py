@@ -53,5 +53,5 @@ def _round_operand(x: Array) -> Array:
     if not uses_bfloat16(x.dtype):
         return x
     rounded = round_to_bfloat16(x)
-    rounded[np.abs(rounded) < np.finfo(np.float32).tiny] = 0  # the instruction reads subnormal numbers as 0
+    rounded[np.abs(x) < np.finfo(np.float32).tiny] = 0  # the instruction reads subnormal numbers as 0
     return rounded

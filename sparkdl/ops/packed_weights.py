@@ -1,4 +1,4 @@
-"""Reuse of the packed form of weights, such as the bfloat16 tiles of AMX, and the check that they are current."""
+"""Reuse of the packed form of weights, such as their bfloat16 panels, and the check that they are current."""
 
 from __future__ import annotations
 

@@ -58,8 +58,6 @@ def create_workspace(is_native: bool) -> Array:
 
 def pack_right_operand(b: Array, workspace: Array) -> Array:
     """Pack a whole float32 matrix b (terms, cols), for many products."""
-    if not b.flags.forc:
-        b = np.ascontiguousarray(b)
     terms, cols = (count_squares(size) * SQUARE for size in b.shape)
     packed = allocate_aligned((terms * cols // 2,), np.float32)
     strides = (1, b.shape[1]) if b.flags.c_contiguous else (len(b), 1)

@@ -17,7 +17,7 @@ PACKED_ROWS = 48  # rows of a that are packed together; a multiple of the tile h
 PACKED_A = QUEUE_ELEMENTS
 PACKED_B = PACKED_A + PACKED_ROWS * PACKED_STRIDE
 SUBSTITUTE = PACKED_B + BLOCK_ELEMENTS  # an int64: the address of a subroutine that replaces `multiply_matrices`, or 0
-PREPACKED = -1  # as both strides of a right operand, says that it consists of AMX tiles
+PREPACKED = -1  # as both strides of a right operand, says that `pack_in_bfloat16` has packed it
 
 transpose_square = build_block_copy_intrinsic(turned=True)
 

@@ -34,7 +34,7 @@ from sparkdl.compiled.fingerprint import cpu_features, cpu_name
 from sparkdl.compiled.kernels import get_subroutine_address
 from sparkdl.compiled.precision import Precision, get_amx_mode, use_precision, uses_amx, uses_bfloat16
 from sparkdl.compiled.simd import call_by_address, count_lanes, get_pointer, load_vector, store_vector
-from sparkdl.ops.fast.bfloat16 import multiply_in_bfloat16
+from sparkdl.ops.fast.bfloat16 import multiply_in_bfloat16, pack_right_operand
 from sparkdl.ops.fast.blocking import (
     BLOCK_ELEMENTS,
     MAX_COLS,
@@ -124,9 +124,10 @@ def matches_amx_emulation() -> bool:
     return np.array_equal(*products)
 
 
-def pack_for_amx(b: Array) -> Array:
-    """Round a matrix to tiles. As a right operand of `multiply_matrices`, the result has the strides `PREPACKED`."""
-    packed: Array = import_kernels(AMX_KERNELS).pack_right_operand(b, get_matmul_workspace(b.dtype))
+def pack_in_bfloat16(b: Array) -> Array:
+    """Round and pack a matrix. As a right operand of `multiply_matrices`, the result has the strides `PREPACKED`."""
+    pack = import_kernels(AMX_KERNELS).pack_right_operand if uses_amx(b.dtype) else pack_right_operand
+    packed: Array = pack(b if b.flags.forc else np.ascontiguousarray(b), get_matmul_workspace(b.dtype))
     return packed
 
 
@@ -151,12 +152,12 @@ def _call_matmul_kernel(a: Array, b: Array, out: Array, bias: Array | None) -> A
     multiply = get_entry_point(_multiply_batches, a.dtype)
     addends = c if bias is None else bias
     helpers = get_product_helpers()
-    has_amx = uses_amx(a.dtype)
-    threads = c.size * a.shape[2] // (MIN_SHARED_WORK * (AMX_SPEEDUP if has_amx else 1))
+    can_pack = uses_bfloat16(a.dtype) and len(b) == 1
+    threads = c.size * a.shape[2] // (MIN_SHARED_WORK * (AMX_SPEEDUP if uses_amx(a.dtype) else 1))
     if helpers is not None and threads > 1:
         pool, most = helpers
         done = _multiply_in_threads(multiply, a, b, c, np.broadcast_to(addends, c.shape), pool, min(threads, most))
-    elif has_amx and len(b) == 1 and (packed := find_packed(b, lambda: pack_for_amx(b[0]))) is not None:
+    elif can_pack and (packed := find_packed(b, lambda: pack_in_bfloat16(b[0]))) is not None:
         done = multiply(a, packed[None, None], c, addends, get_matmul_workspace(a.dtype), True)
     else:
         done = multiply(a, b, c, addends, get_matmul_workspace(a.dtype), False)
@@ -193,7 +194,7 @@ def _multiply_batches(
 ) -> bool:
     """Compute c = a @ b + addends for stacks of matrices. Return False, without computing, for unsupported strides.
 
-    With `is_packed`, b holds the result of `pack_for_amx`.
+    With `is_packed`, b holds the result of `pack_in_bfloat16`.
     """
     (sa, at, ak), (sb, bk, bj) = _get_element_strides(a), _get_element_strides(b)
     (sc, ct, cj), (sd, dt, _) = _get_element_strides(c), _get_element_strides(addends)

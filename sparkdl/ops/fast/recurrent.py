@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, get_entry_point, inline
-from sparkdl.compiled.precision import use_precision, uses_amx, uses_bfloat16
+from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.compiled.simd import (
     call_by_address,
     count_lanes,
@@ -23,18 +23,17 @@ from sparkdl.compiled.simd import (
 )
 from sparkdl.ops.fast.blocking import PREPACKED, get_substitute
 from sparkdl.ops.fast.elementary import sigmoid, tanh
-from sparkdl.ops.fast.matmul import get_matmul_workspace, pack_for_amx, pack_panels
+from sparkdl.ops.fast.matmul import get_matmul_workspace, pack_in_bfloat16, pack_panels
 from sparkdl.ops.fast.products import TILE_VECTORS, clear_prefetch_queue, multiply_in_tiles, queue_prefetches
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
 MAX_FUSED_UNITS = 256  # up to this size, the recurrent weights stay in the cache and one kernel runs all time steps
-MAX_FUSED_UNITS_BFLOAT16 = 128  # without AMX, that kernel is in float32, which only large bfloat16 products outrun
 PANEL = 16 * TILE_VECTORS  # columns per panel of the packed recurrent weights
 
 
 def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
     """Run all time steps of a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
-    if keep is not None or not _should_fuse_steps(U) or not _can_use_recurrent_kernel(G, U):
+    if keep is not None or len(U) > MAX_FUSED_UNITS or not _can_use_recurrent_kernel(G, U):
         return NotImplemented
     if not G.shape[2] == U.shape[1] == 4 * len(U):
         return NotImplemented
@@ -54,7 +53,7 @@ def lstm_grad(
     """
     if (
         keep is not None
-        or not _should_fuse_steps(U)
+        or len(U) > MAX_FUSED_UNITS
         or not _can_use_recurrent_kernel(gates, U, c, squashed)
         or not len(gates)
     ):
@@ -104,22 +103,16 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
     return _backpropagate_gru_step(gates, h, q, dh, dG, dq, d)
 
 
-def _should_fuse_steps(U: Array) -> bool:
-    is_rounded_apart = uses_bfloat16(U.dtype) and not uses_amx(U.dtype)
-    return len(U) <= (MAX_FUSED_UNITS_BFLOAT16 if is_rounded_apart else MAX_FUSED_UNITS)
-
-
 def _can_use_recurrent_kernel(*arrays: Array) -> bool:
     return all(v.dtype == np.float32 and v.flags.c_contiguous for v in arrays)
 
 
 def _prepare_products(weights: Array) -> tuple[Array, Array]:
-    """Return the weights as AMX tiles or else memory for their float32 panels, and the matching workspace."""
-    if uses_amx(weights.dtype):
-        return pack_for_amx(weights), get_matmul_workspace(weights.dtype)
-    panels = get_scratch_buffer("lstm", (weights.size + max(weights.shape) * PANEL,), weights.dtype)
-    with use_precision("float32"):
-        return panels, get_matmul_workspace(weights.dtype)
+    """Return the weights packed in bfloat16 or else memory for their float32 panels, and the matching workspace."""
+    workspace = get_matmul_workspace(weights.dtype)
+    if uses_bfloat16(weights.dtype):
+        return pack_in_bfloat16(weights), workspace
+    return get_scratch_buffer("lstm", (weights.size + max(weights.shape) * PANEL,), weights.dtype), workspace
 
 
 @inline

@@ -17,14 +17,13 @@ from sparkdl.compiled import precision, use_compiled_kernels
 from sparkdl.compiled.blas import share_products
 from sparkdl.compiled.fingerprint import list_portable_settings
 from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
-from sparkdl.ops import amx_conv, recurrent
+from sparkdl.ops import amx_conv
 from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.fast import amx
 from sparkdl.ops.fast import amx_conv as conv_kernels
 from sparkdl.ops.fast.matmul import get_matmul_workspace
-from sparkdl.ops.matmul import add_matmul, matmul
-from sparkdl.ops.packed_weights import PackedWeights
+from sparkdl.ops.matmul import matmul
 from sparkdl.ops.window import Window
 from tests.support.case_groups import within
 
@@ -49,15 +48,6 @@ def tiles(request):
         yield
 
 
-@pytest.fixture
-def packed_shapes(monkeypatch):
-    """The shapes of the matrices that are packed for reuse."""
-    shapes = []
-    pack = amx.pack_right_operand
-    monkeypatch.setattr(amx, "pack_right_operand", lambda b, workspace: shapes.append(b.shape) or pack(b, workspace))
-    return shapes
-
-
 def multiply_seeded_operands():
     rng = np.random.RandomState(0)
     results = []
@@ -71,39 +61,6 @@ def multiply_seeded_operands():
 
 def test_products_have_the_bits_of_the_hardware(tiles):
     np.testing.assert_array_equal(multiply_seeded_operands(), np.load(RECORDED)["results"])
-
-
-@within("order", ["C", "F", "strided"])
-@within("shape", [(1, 1, 1), (33, 70, 17), (5, 1100, 40), (34, 600, 800)])
-def test_packed_weights_give_the_same_bits(shape, order, tiles):
-    a = draw(*shape[:2])
-    b = draw(shape[1], shape[2] + 3)[:, 3:] if order == "strided" else np.asarray(draw(*shape[1:]), order=order)
-
-    def multiply():
-        return matmul(a, b, bias=draw(shape[2])), add_matmul(a, b, draw(shape[0], shape[2])), matmul(a[-1:], b)
-
-    expected = multiply()
-    with PackedWeights(b).reuse():
-        np.testing.assert_equal(multiply(), expected)
-
-
-def test_only_the_weights_are_reused_and_only_inside_the_block(tiles):
-    a, weights, other = draw(3, 40), draw(40, 5), draw(40, 6)
-    with PackedWeights(weights).reuse():
-        before = matmul(a, weights), matmul(a, other)
-        other *= 2
-        np.testing.assert_array_equal(matmul(a, other), 2 * before[1])
-    weights *= 2
-    np.testing.assert_array_equal(matmul(a, weights), 2 * before[0])
-
-
-def test_scoring_packs_each_weight_once(tiles, packed_shapes):
-    model = nn.Model(nn.Sequential([nn.Dense(7), nn.ReLU(), nn.Dense(2)]), nn.MSE(), (5,), precision="auto")
-    params = model.init(np.random.default_rng(0))
-    x = draw(2500, 5)
-    z = model.predict_raw(params, x)
-    assert packed_shapes == [(5, 7), (7, 2)]
-    np.testing.assert_array_equal(z[-9:], model.predict_raw(params, x[-9:]))
 
 
 def test_scoring_packs_filters_once(tiles, monkeypatch):
@@ -174,24 +131,6 @@ def test_narrow_convolutions_move_to_the_tiles_but_no_first_layer_does(tiles):
     assert [choose_by_heuristic(problem) == "amx" for problem in problems] == [False, True, True]
     with use_amx("0"):
         assert "amx" not in map(choose_by_heuristic, problems)
-
-
-@within("masked", [False, True])
-def test_an_lstm_rounds_its_steps_and_packs_its_weights_once(masked, tiles, packed_shapes):
-    U, start = draw(20, 80) / 4, draw(35, 20)
-    keep = np.ones((6, 35, 1), bool) if masked else None
-
-    def run():
-        gates = draw(6, 35, 80)
-        h, c, squashed = recurrent.lstm(gates, U, start, start, keep)
-        return h, *recurrent.lstm_grad(gates, U, c, squashed, draw(6, 35, 20), start, start, keep)
-
-    packed_shapes.clear()
-    rounded = run()
-    assert packed_shapes == [(20, 80), (80, 20)]
-    with use_precision("float32"):
-        for actual, exact in zip(rounded, run(), strict=True):
-            assert 1e-4 < measure_error(actual, exact) < 1e-2
 
 
 @pytest.mark.parametrize(("tokens", "low", "high"), [(16, 0, 1e-6), (63, 1e-3, 1e-2)])

@@ -9,15 +9,22 @@ import threading
 import numpy as np
 import pytest
 
+from sparkdl import nn
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
+from sparkdl.ops import recurrent
 from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention
+from sparkdl.ops.fast import matmul as matmul_kernels
+from sparkdl.ops.fast import recurrent as recurrent_kernels
 from sparkdl.ops.matmul import add_matmul, matmul, measure_bfloat16_speedup
+from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.ops.window import Window
 from tests.support.case_groups import within
 
 SAME = Window((3, 3), pads=((1, 1), (1, 1)))
+
+with_kernels = pytest.mark.parametrize("bfloat16", ["compiled", "amx"], indirect=True)
 
 
 def draw(*shape):
@@ -34,6 +41,16 @@ def bfloat16(request):
         tiles = "auto" if get_amx_mode() == "native" else "emulate"
         with use_amx(tiles if request.param == "amx" else "0"):
             yield
+
+
+@pytest.fixture
+def packed_shapes(bfloat16, monkeypatch):
+    """The shapes of the matrices that are packed for reuse."""
+    shapes = []
+    pack = matmul_kernels.pack_in_bfloat16
+    for module in (matmul_kernels, recurrent_kernels):
+        monkeypatch.setattr(module, "pack_in_bfloat16", lambda b: shapes.append(b.shape) or pack(b))
+    return shapes
 
 
 @within("orders", ["CC", "CF", "FC", "FF"])
@@ -78,9 +95,9 @@ def test_rounding_itself_keeps_subnormal_numbers_and_takes_any_float():
 
 
 def test_operands_round_to_even_and_keep_special_values(bfloat16):
-    given = [0x3F808000, 0x3F818000, 0x3F808001, 0x7F7FFFFF, 0xFF800000, 0x7FFFFFFF, 0x7F800001, 0x00400000]
+    given = [0x3F808000, 0x3F818000, 0x3F808001, 0x7F7FFFFF, 0xFF800000, 0x7FFFFFFF, 0x7F800001, 0x00400000, 0x007FFFFF]
     x = np.array(given, np.uint32).view(np.float32)[:, None]
-    expected = [1, 1 + 2**-6, 1 + 2**-7, np.inf, -np.inf, np.nan, np.nan, 0]
+    expected = [1, 1 + 2**-6, 1 + 2**-7, np.inf, -np.inf, np.nan, np.nan, 0, 0]
     one = np.ones((1, 1), np.float32)
     with np.errstate(invalid="ignore"):
         np.testing.assert_array_equal(matmul(x, one)[:, 0], expected)
@@ -119,6 +136,60 @@ def test_wide_convolutions_move_to_an_algorithm_that_gains():
         assert choose_by_heuristic(problem) == "winograd4"
         with use_precision("bfloat16"):
             assert choose_by_heuristic(problem) == "winograd2"
+
+
+@with_kernels
+@within("order", ["C", "F", "strided"])
+@within("shape", [(1, 1, 1), (33, 70, 17), (5, 1100, 40), (34, 600, 800), (3, 257, 1100)])
+def test_packed_weights_give_the_same_bits(shape, order, bfloat16):
+    a = draw(*shape[:2])
+    b = draw(shape[1], shape[2] + 3)[:, 3:] if order == "strided" else np.asarray(draw(*shape[1:]), order=order)
+
+    def multiply():
+        return matmul(a, b, bias=draw(shape[2])), add_matmul(a, b, draw(shape[0], shape[2])), matmul(a[-1:], b)
+
+    expected = multiply()
+    with PackedWeights(b).reuse():
+        np.testing.assert_equal(multiply(), expected)
+
+
+def test_only_the_weights_are_reused_and_only_inside_the_block(bfloat16):
+    a, weights, other = draw(3, 40), draw(40, 5), draw(40, 6)
+    with PackedWeights(weights).reuse():
+        before = matmul(a, weights), matmul(a, other)
+        other *= 2
+        np.testing.assert_array_equal(matmul(a, other), 2 * before[1])
+    weights *= 2
+    np.testing.assert_array_equal(matmul(a, weights), 2 * before[0])
+
+
+@with_kernels
+def test_scoring_packs_each_weight_once(packed_shapes):
+    model = nn.Model(nn.Sequential([nn.Dense(7), nn.ReLU(), nn.Dense(2)]), nn.MSE(), (5,), precision="bfloat16")
+    params = model.init(np.random.default_rng(0))
+    x = draw(2500, 5)
+    z = model.predict_raw(params, x)
+    assert packed_shapes == [(5, 7), (7, 2)]
+    np.testing.assert_array_equal(z[-9:], model.predict_raw(params, x[-9:]))
+
+
+@with_kernels
+@within("masked", [False, True])
+def test_an_lstm_rounds_its_steps_and_packs_its_weights_once(masked, packed_shapes):
+    U, start = draw(20, 80) / 4, draw(35, 20)
+    keep = np.ones((6, 35, 1), bool) if masked else None
+
+    def run():
+        gates = draw(6, 35, 80)
+        h, c, squashed = recurrent.lstm(gates, U, start, start, keep)
+        return h, *recurrent.lstm_grad(gates, U, c, squashed, draw(6, 35, 20), start, start, keep)
+
+    packed_shapes.clear()
+    rounded = run()
+    assert packed_shapes == [(20, 80), (80, 20)]
+    with use_precision("float32"):
+        for actual, exact in zip(rounded, run(), strict=True):
+            assert 1e-4 < measure_error(actual, exact) < 1e-2
 
 
 def test_attention_over_long_sequences_uses_bfloat16():
