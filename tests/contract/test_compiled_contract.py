@@ -182,7 +182,7 @@ def test_batch_norm_with_activations_matches_numpy(activation: str, dtype: str) 
 
 
 @within("activation", ACTIVATIONS)
-@within("shape", [(0, 5, 3), (1, 1, 1), (7, 20, 24), (53, 9, 83), (26, 1100, 144)])
+@within("shape", [(0, 5, 3), (1, 1, 1), (7, 20, 24), (15, 7, 41), (9, 5, 123), (53, 9, 83), (26, 1100, 144)])
 def test_products_with_epilogues_match_numpy(shape: tuple[int, int, int], activation: str | None) -> None:
     rows, inner, cols = shape
     rng = np.random.default_rng(14)

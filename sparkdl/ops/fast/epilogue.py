@@ -22,6 +22,7 @@ from sparkdl.compiled.simd import (
     select_if_greater,
     store_vector,
 )
+from sparkdl.compiled.tiles import build_row_loop_intrinsic
 from sparkdl.ops.epilogue import ACTIVATIONS, Epilogue
 from sparkdl.ops.fast.activation import RELU, activate_span
 from sparkdl.ops.fast.blocking import choose_block_size
@@ -49,6 +50,11 @@ GELU = ACTIVATIONS.index("gelu")
 P = (6.76245190e-06, 3.73086514e-04, 5.90621866e-03, 5.48984893e-02, 3.98941725e-01)
 Q = (5.63371827e-07, 1.33875379e-04, 3.04655335e-03, 4.05324027e-02, 3.04267704e-01, 1.0)
 CDF_LIMIT = 5.4
+
+# With AVX-512, these tiles compute a partial panel in one pass over the rows.
+_multiply_two_masked = build_row_loop_intrinsic((8, 4, 1), 2)
+_multiply_three_masked = build_row_loop_intrinsic((8, 4, 1), 3)
+_multiply_four_masked = build_row_loop_intrinsic((TILE_ROWS, 2, 1), 4)
 
 
 def supports_epilogue(x: Array, epilogue: Epilogue) -> bool:
@@ -237,7 +243,11 @@ def _multiply_panel(a: Any, b: Any, c: Any, d: Any, size: Any, rows: int, cols: 
         _multiply_wide(a, b, c, d, size, rows, cols)
     elif not AVX512 and cols == lanes // 2:
         _multiply_half(a, b, c, d, size, rows, cols)
+    elif AVX512 and cols > 3 * lanes:
+        _multiply_four_masked(a, b, c, d, size, rows, cols)
+    elif AVX512 and cols > 2 * lanes:
+        _multiply_three_masked(a, b, c, d, size, rows, cols)
+    elif AVX512 and cols > lanes:
+        _multiply_two_masked(a, b, c, d, size, rows, cols)
     else:
-        for f in range(0, cols, lanes):
-            right, out, addend = (b[0], f, b[2], b[3]), (c[0], c[1] + f, c[2]), (d[0], d[1] + f, d[2], d[3])
-            _multiply_masked(a, right, out, addend, size, rows, cols - f)
+        _multiply_masked(a, b, c, d, size, rows, cols)
