@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from llvmlite import binding, ir
+from llvmlite import ir
 from numba.core import cgutils
 
 from sparkdl.compiled.emitter import VectorEmitter, has_avx512
@@ -23,9 +23,6 @@ from sparkdl.compiled.simd import _returns_none, _returns_vector
 
 SIDE = 16  # rows of a tile, and elements per row
 TILE = SIDE * SIDE
-
-# Without the parser, inline assembly aborts the process.
-binding.initialize_native_asmparser()
 
 
 class _NativeTiles:

@@ -51,11 +51,8 @@ def build_int8_tile_intrinsic(rows: int, strips: int) -> Callable[..., None]:
     parameters, starting at t0. e = (E, f0, stride) holds scale, totals and bias as three rows, starting at column f0.
     All arrays are 1-D. Only a process with `has_vnni` may set `is_vnni`.
     """
-    from llvmlite import binding
     from numba import types
     from numba.extending import intrinsic
-
-    binding.initialize_native_asmparser()  # without it, inline assembly aborts the process
 
     def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any, is_vnni: Any) -> Any:
         def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:

@@ -20,13 +20,16 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
-from llvmlite import ir
+from llvmlite import binding, ir
 from numba import types
 from numba.extending import intrinsic, lower_builtin, models, register_model, type_callable
 
 from sparkdl.compiled.emitter import BYTES, VectorEmitter
 from sparkdl.compiled.pairs import PairEmitter
 from sparkdl.compiled.precision import has_bfloat16_instruction
+
+# Every kernel with inline assembly imports this module. Without the parser, compiling such a kernel aborts the process.
+binding.initialize_native_asmparser()
 
 
 class PointerType(types.CPointer):

@@ -214,10 +214,10 @@ def test_a_cpu_with_the_instruction_gets_it_and_its_own_cache_entries(tmp_path):
 from sparkdl.compiled import kernel_status
 from sparkdl.compiled.kernels import KERNELS
 from sparkdl.ops.fast import bfloat16
-(kernel,) = [k for k in KERNELS if k.function.__name__ == "_multiply_packed"]
-kernel.load_or_compile("float32")
 assert kernel_status().has_bfloat16
-print(kernel.cache.name, kernel.numba_dispatcher.inspect_asm(kernel.signature("float32")))
+for kernel in [k for k in KERNELS if k.function.__name__ in ("_multiply_packed", "_pair_along_rows")]:
+    kernel.load_or_compile("float32")
+    print(kernel.cache.name, kernel.numba_dispatcher.inspect_asm(kernel.signature("float32")))
 """
     features = "+avx,+avx2,+fma,+avx512f,+avx512bw,+avx512dq,+avx512vl,+avx512bf16"
     target = {"NUMBA_CPU_NAME": "x86-64", "NUMBA_CPU_FEATURES": features, "NUMBA_CACHE_DIR": str(tmp_path)}
@@ -225,4 +225,5 @@ print(kernel.cache.name, kernel.numba_dispatcher.inspect_asm(kernel.signature("f
     printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | target, text=True)
     assert "_multiply_packed-native-" in printed
     assert printed.count("vdpbf16ps") >= 24
+    assert "vcvtne2ps2bf16" in printed
     assert "vfmadd" not in printed
