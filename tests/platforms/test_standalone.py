@@ -106,7 +106,8 @@ def test_doctor_waits_for_executors_and_passes(cluster: StandaloneCluster) -> No
 
 
 def test_more_workers_than_slots_are_rejected(cluster: StandaloneCluster, tmp_path: Path) -> None:
-    out = submit(cluster, *overrides(tmp_path, training__workers=3)).finish(code=2)
+    settings = overrides(tmp_path, training__workers=3, strategy__network__start_timeout_s=60)
+    out = submit(cluster, *settings).finish(code=2)
     assert "3 workers" in out
     assert "has 2" in out
 
