@@ -27,6 +27,7 @@ class PairEmitter(VectorEmitter):
         """Emit pairs of the elements of two vectors, each rounded to the nearest bfloat16 value.
 
         A pair is `(first[i], second[i])`, or with `are_neighbors`, two consecutive elements of their concatenation.
+        `is_native` selects the instruction of `avx512_bf16` instead of its emulation.
         """
         builder = self.builder
         size = 2 * self.lanes

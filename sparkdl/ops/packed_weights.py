@@ -25,7 +25,8 @@ _state = _ThreadState()
 class PackedWeights:
     """The packed matrices among the views of some arrays, which must not change while this object is in use.
 
-    A matrix is packed in its first product, and then takes half of its size again.
+    A matrix is packed in its first product. The packed copy takes two bytes per weight, with the columns padded to a
+    multiple of up to 64.
     """
 
     def __init__(self, *arrays: Any) -> None:

@@ -99,7 +99,7 @@ def multiply_in_tiles(
         elif AVX512 and cols - f >= 2 * lanes:
             _multiply_two_vectors(left, right, out, addend, size, rows, cols - f, entries)
             f += 2 * lanes
-        elif not AVX512 and cols - f == lanes // 2:  # one masked pass is faster than two passes
+        elif not AVX512 and cols - f == lanes // 2:  # for more columns, one masked pass is faster
             _multiply_half(left, right, out, addend, size, rows, lanes // 2, entries)
             f += lanes // 2
         else:
