@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -29,6 +30,8 @@ from sparkdl.defaults.sources import Source
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import FitSpec
+
+log = logging.getLogger(__name__)
 
 BATCH = 16
 MAX_EPOCHS = 15
@@ -104,6 +107,12 @@ class NamedModelRecipe(AdapterRecipe):
         training = apply_defaults(training, epochs=min(max(epochs, EPOCHS), MAX_EPOCHS))
         if training.int8 is None and kind.tune == "lora" and training.precision == "float32":
             training = replace(training, int8=has_int8_kernel(training.dtype))
+            if training.int8 and getattr(kind.get_encoder().net, "has_outliers", False):
+                log.warning(
+                    "the activations of %s have outliers, so int8 base weights can raise its error. Set "
+                    "training.int8 = false to train in float32, which takes about twice as long",
+                    self.preset.name,
+                )
         net = build_named_model(info, info.shape, 1)
         return fill_finetuning_defaults(net, info, given._replace(training=training), pace.rates)
 

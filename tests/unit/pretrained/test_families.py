@@ -11,6 +11,7 @@ import sparkdl
 from sparkdl import nn, pretrained
 from sparkdl.data.text import encoders
 from sparkdl.errors import ConfigError
+from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.registry import check_config, get_family
 from sparkdl.pretrained.source import ModelSource
@@ -198,6 +199,16 @@ def test_only_few_classes_on_the_masked_language_model_skip_the_probe(auto_class
         sparkdl.fit(rows, str(tmp_path), label="y", features=["x"], **QUIET)
     assert ("fitting the output layer" in caplog.text) == is_probed
     assert "does not use" not in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("family", "training", "is_doubtful"),
+    [("modernbert", {}, True), ("modernbert", {"int8": True}, False), ("electra-base", {}, False)],
+)
+def test_default_int8_warns_of_outliers(family, training, is_doubtful, tmp_path, caplog):
+    sparkdl.fit(LABELED, write(family, tmp_path), label="y", training=training, **QUIET)
+    assert caplog.text.count("training.int8 = false") == (is_doubtful and has_int8_kernel("float32"))
 
 
 @pytest.mark.long
