@@ -201,7 +201,7 @@ def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Poin
     with (
         SparkSession.builder.master(f"local[{cores}]").config(map=settings).getOrCreate() as spark,
         # Paced workers keep no activations, for which this machine would be too small.
-        patch("sparkdl.api.training.memory._measure_demands", return_value=()),
+        patch("sparkdl.api.training.memory.MIN_CHECKED_BYTES", float("inf")),
     ):
         rows = spark.read.parquet(str(folder / "rows.parquet"))
         model = sparkdl.fit(rows, problem.net, problem.spec, training={"dashboard": False}, callbacks=QUIET)
