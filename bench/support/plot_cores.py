@@ -41,7 +41,7 @@ def plot(fits: list[Fit], path: Path) -> None:
     figure = Figure(figsize=(9, 3.6), layout="constrained")
     panels = figure.subplots(1, len(fits), sharey=True, squeeze=False)[0]
     for axes, fit in zip(panels, fits, strict=True):
-        axes.plot(CORES[:2], fit.call_s, "o-", color="C0", label="whole fit, paced")
+        axes.plot(CORES[:2], fit.call_s, "o-", color="C0", label="whole fit, calculated")
         axes.plot(CORES[:2], fit.steps_s[:2], "s-", color="C1", label="training steps, paced")
         axes.plot(CORES[1:], fit.steps_s[1:], "s--", color="C1", markerfacecolor="white", markevery=[1])
         axes.lines[-1].set_label("training steps, simulated")
