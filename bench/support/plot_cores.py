@@ -51,7 +51,7 @@ def plot(fits: list[Fit], path: Path) -> None:
         axes.set(xscale="log", yscale="log", xlabel="cores", title=fit.name, ymargin=0.12)
         axes.set_xticks(CORES, map(str, CORES))
         axes.minorticks_off()
-        axes.yaxis.set_major_formatter("{x:,.0f}")
+        axes.yaxis.set_major_formatter("{x:,g}")
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].set_ylabel("seconds to the same quality")
     panels[0].legend(loc="lower left", frameon=False)
