@@ -17,6 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from sparkdl.compiled.cache import PACKAGE_ROOT
+from sparkdl.compiled.fingerprint import cpu_features, list_portable_settings
 from sparkdl.versions import tomllib
 from tests.support.history import extract_commit, find_commit
 from tests.support.replay.fits import FITS, select_fits
@@ -27,11 +28,22 @@ TIMEOUT_S = 1800
 QUALITY_TEST = "tests/quality/test_released_quality.py::test_program_is_no_worse_than_in_any_release"
 
 
+def choose_target():
+    """Return the settings that compile the kernels for generic AVX2, unless NUMBA_CPU_NAME names another target.
+
+    LLVM orders the terms of a sum as suits the target. Without one target, the list would depend on the processor.
+    """
+    if "NUMBA_CPU_NAME" in os.environ or not cpu_features() >= {"avx2", "fma"}:
+        return {}
+    return list_portable_settings()[0]
+
+
 def run_fits(checkouts, patterns, scratch):
     """Run the fits with each checkout's package, concurrently. Return each checkout's results by fit."""
     # A kernel's cache file is named after its source, so both sides can share the work tree's cache.
     shared = {"NUMBA_CACHE_DIR": os.environ.get("NUMBA_CACHE_DIR", str(PACKAGE_ROOT))}
     shared |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+    shared |= choose_target()
     command = [sys.executable, "-m", "tests.support.replay.fits", "results.json", *patterns]
     processes = {}
     try:
