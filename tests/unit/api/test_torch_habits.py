@@ -492,7 +492,7 @@ def test_a_random_module_trains_and_predicts_as_in_pytorch_or_fit_objects(seed, 
     functions = rng.sample(HARMLESS, 2) + rng.sample(HARMLESS if is_harmless else RISKY, 1)
     rng.shuffle(functions)
     module = nn.Sequential(*map(Habit, functions))
-    reference = copy.deepcopy(module)
+    reference = copy.deepcopy(module).double()  # some compositions amplify PyTorch's own rounding a thousandfold
     loss = rng.choice(LOSSES[:2] if is_harmless else LOSSES)
     options = dict(rng.choice(list(DIVISIONS.values())))
     training = options.pop("training", {}) | {"epochs": STEPS}
@@ -508,9 +508,10 @@ def test_a_random_module_trains_and_predicts_as_in_pytorch_or_fit_objects(seed, 
     is_accumulated = "accumulate" in training  # each minibatch is a batch of its own, of rows that the shuffle chooses
     for _ in range(STEPS):
         optimizer.zero_grad()
-        loss(reference(X), Y).mean().backward()
+        loss(reference(X.double()), Y.double()).mean().backward()
         optimizer.step()
     if is_harmless or not is_accumulated:
-        torch.testing.assert_close(dict(model.state_dict()), dict(reference.state_dict()), rtol=1e-4, atol=1e-4)
+        expected = dict(reference.float().state_dict())
+        torch.testing.assert_close(dict(model.state_dict()), expected, rtol=1e-4, atol=1e-4)
     for rows in (1, 2, 13):
         assert_predicts_alike(model, model.to_torch(), x=X[:rows])
