@@ -463,7 +463,7 @@ def track_maximum(habit, h):
 
 HARMLESS = [
     lambda habit, h: h,
-    lambda habit, h: F.layer_norm(h, (4,)),
+    lambda habit, h: F.layer_norm(h, (4,), eps=0.1),  # with a tiny eps, ten steps amplify rounding a thousandfold
     lambda habit, h: h.view(h.size(0), 2, 2).transpose(1, 2).flatten(1),
     lambda habit, h: h if h.size(0) > 1 else h.clone(),
     count_rows,
@@ -492,7 +492,7 @@ def test_a_random_module_trains_and_predicts_as_in_pytorch_or_fit_objects(seed, 
     functions = rng.sample(HARMLESS, 2) + rng.sample(HARMLESS if is_harmless else RISKY, 1)
     rng.shuffle(functions)
     module = nn.Sequential(*map(Habit, functions))
-    reference = copy.deepcopy(module).double()  # some compositions amplify PyTorch's own rounding a thousandfold
+    reference = copy.deepcopy(module).double()
     loss = rng.choice(LOSSES[:2] if is_harmless else LOSSES)
     options = dict(rng.choice(list(DIVISIONS.values())))
     training = options.pop("training", {}) | {"epochs": STEPS}
