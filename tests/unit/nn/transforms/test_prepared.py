@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
@@ -12,7 +13,8 @@ import pytest
 
 from sparkdl import nn
 from sparkdl._typing import Array
-from sparkdl.compiled import blas
+from sparkdl.compiled import blas, use_compiled_kernels
+from sparkdl.compiled.byte_tiles import get_int8_register_bytes
 from sparkdl.inputs import Inputs
 from sparkdl.nn import preparation
 from sparkdl.nn.operators import products
@@ -20,9 +22,8 @@ from sparkdl.nn.operators.program import Argument, Step, Variable
 from sparkdl.nn.transforms import prepare
 from sparkdl.nn.transforms.quantize import export_int8_tensors, quantize_model, split_int8_tensors
 from sparkdl.ops.fast import epilogue
-from sparkdl.ops.int8 import has_int8_kernel
 
-pytestmark = pytest.mark.skipif(not has_int8_kernel("float32"), reason="needs AVX2")
+pytestmark = pytest.mark.skipif(not get_int8_register_bytes(), reason="needs AVX2")
 
 CONV = ((1, 1), (0, 0), (1, 1), 1)  # stride, padding, dilation and groups
 NORM = ("%gamma", "%beta", "%mean", "%var")
@@ -83,6 +84,13 @@ NETS = {
         8,
     ),
 }
+
+
+@pytest.fixture(autouse=True)
+def compiled_kernels() -> Iterator[None]:
+    """Use the kernels even with SPARKDL_COMPILED=0, because no network is prepared without them."""
+    with use_compiled_kernels(True):
+        yield
 
 
 @pytest.fixture(autouse=True)
