@@ -12,6 +12,7 @@ import posixpath
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from threading import Thread
@@ -334,6 +335,7 @@ def _choose_shared_inference(
 def _create_trial_thread(spark: SparkSession | None, target: Callable[[], None], name: str) -> Thread:
     """Create a thread that stops with the search, and whose Spark jobs have the caller's job group and tags."""
     is_classic = spark is not None and not is_connect_session(spark)
+    target = partial(copy_context().run, target)  # so that `warn_once` covers the trials
     return create_job_thread(target, name, spark, InheritableThread if is_classic else Thread)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,6 +20,7 @@ from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.source import base
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.defaults.components import FitComponents
@@ -31,7 +31,7 @@ from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import FitSpec
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 BATCH = 16
 MAX_EPOCHS = 15
@@ -109,8 +109,8 @@ class NamedModelRecipe(AdapterRecipe):
             training = replace(training, int8=has_int8_kernel(training.dtype))
             if training.int8 and getattr(kind.get_encoder().net, "has_outliers", False):
                 log.warning(
-                    "the activations of %s have outliers, so int8 base weights can raise its error. Set "
-                    "training.int8 = false to train in float32, which takes about twice as long",
+                    "models like %s have activations with outliers, so int8 base weights can raise the error. Set "
+                    "training.int8 = false to train in float32, which takes up to about twice as long",
                     self.preset.name,
                 )
         net = build_named_model(info, info.shape, 1)

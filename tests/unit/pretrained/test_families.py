@@ -8,7 +8,8 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import nn, pretrained
+from sparkdl import nn, pretrained, tuning
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.data.text import encoders
 from sparkdl.errors import ConfigError
 from sparkdl.ops.int8 import has_int8_kernel
@@ -204,11 +205,27 @@ def test_only_few_classes_on_the_masked_language_model_skip_the_probe(auto_class
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("family", "training", "is_doubtful"),
-    [("modernbert", {}, True), ("modernbert", {"int8": True}, False), ("electra-base", {}, False)],
+    [
+        ("modernbert", {}, True),
+        ("qwen3-embedding", {}, True),
+        ("modernbert", {"int8": True}, False),
+        ("electra-base", {}, False),
+    ],
 )
 def test_default_int8_warns_of_outliers(family, training, is_doubtful, tmp_path, caplog):
-    sparkdl.fit(LABELED, write(family, tmp_path), label="y", training=training, **QUIET)
-    assert caplog.text.count("training.int8 = false") == (is_doubtful and has_int8_kernel("float32"))
+    with use_compiled_kernels(True):
+        sparkdl.fit(LABELED, write(family, tmp_path), label="y", training=training, **QUIET)
+        assert caplog.text.count("training.int8 = false") == (is_doubtful and has_int8_kernel("float32"))
+
+
+@pytest.mark.long
+def test_a_search_warns_of_outliers_once(tmp_path, caplog):
+    spec = {"features": ["x"], "label": "y"}
+    space = {"optimizer.lr": [1e-4, 1e-3]}
+    settings = {"valid": LABELED, "slots": 1, "training": {"epochs": 1}, "on_trial": lambda trial: None}
+    with use_compiled_kernels(True):
+        tuning.search(LABELED, write("modernbert", tmp_path), spec, space, sampler="grid", **settings)
+        assert caplog.text.count("training.int8 = false") == has_int8_kernel("float32")
 
 
 @pytest.mark.long
