@@ -12,7 +12,6 @@ import posixpath
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from threading import Thread
@@ -40,7 +39,7 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import REVISION, flatten_settings, get_revision
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.io.warnings import inherit_logged_warnings, warn_once
 from sparkdl.data.source.opening import open_source
 from sparkdl.defaults.columns import Inference
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
@@ -335,7 +334,7 @@ def _choose_shared_inference(
 def _create_trial_thread(spark: SparkSession | None, target: Callable[[], None], name: str) -> Thread:
     """Create a thread that stops with the search, and whose Spark jobs have the caller's job group and tags."""
     is_classic = spark is not None and not is_connect_session(spark)
-    target = partial(copy_context().run, target)  # so that `warn_once` covers the trials
+    target = inherit_logged_warnings(target)
     return create_job_thread(target, name, spark, InheritableThread if is_classic else Thread)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -26,6 +26,18 @@ def warn_once() -> Iterator[None]:
         yield
     finally:
         _logged.reset(token)
+
+
+def inherit_logged_warnings(target: Callable[[], None]) -> Callable[[], None]:
+    """Wrap a new thread's target, so that the current `warn_once` block also covers that thread."""
+    # `copy_context` would also pass on NumPy's error state, under which a harmless underflow can raise an error.
+    logged = _logged.get()
+
+    def run() -> None:
+        _logged.set(logged)
+        target()
+
+    return run
 
 
 def _is_new(record: logging.LogRecord) -> bool:

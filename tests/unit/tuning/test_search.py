@@ -327,3 +327,11 @@ def test_search_space_errors_use_the_syntax_of_the_caller(key: str) -> None:
     config = from_dict({"data": {"train": "x", "features": ["x"], "label": "y"}, "model": {"name": "mlp"}})
     with pytest.raises(ConfigError, match=rf"^tune\.space: {key} must be .*; got true"):
         TrialSettings.from_config(config).with_overrides({key: True})
+
+
+def test_trial_threads_do_not_inherit_the_callers_numpy_error_state() -> None:
+    """A harmless underflow would otherwise fail a trial. `on_trial` runs in the trial's thread."""
+    modes = []
+    with np.errstate(under="raise"):
+        search_blobs(sampler=RandomSearch(2), on_trial=lambda record: modes.append(np.geterr()["under"]))
+    assert modes == ["ignore", "ignore"]
