@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO, Literal, NamedTuple, Protocol
 
 from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.storage.access import Access, read_local_access, set_local_access
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +118,7 @@ class Files(Protocol):
         """
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        """Atomically create or replace a file.
+        """Atomically create or replace a file. A replaced file keeps its permissions, and a symbolic link is followed.
 
         Args:
             path: File to write. Missing parent folders are created.
@@ -176,6 +177,19 @@ class LocalFiles:
     `write_bytes` and `rename` sync to disk and are atomic, as far as the mount supports that.
     """
 
+    def read_access(self, path: str) -> Access:
+        """Return the permissions of a file or folder."""
+        return read_local_access(to_local_path(path))
+
+    def set_access(self, path: str, access: Access) -> None:
+        """Give a file or folder these permissions, as far as this account and the mount allow."""
+        set_local_access(to_local_path(path), access)
+
+    def is_mount(self, path: str) -> bool:
+        """Return whether a folder must stay in place: a mount point, or the working directory or one of its parents."""
+        folder = to_local_path(path)
+        return os.path.ismount(folder) or f"{os.path.realpath(os.curdir)}/".startswith(f"{folder}/")
+
     def read_bytes(self, path: str) -> bytes:
         with open(_require_regular_file(to_local_path(path)), "rb") as f:
             return f.read()
@@ -209,11 +223,12 @@ class LocalFiles:
 
     def write_bytes(self, path: str, data: bytes) -> None:
         target = to_local_path(path)
+        target = os.path.realpath(target) if os.path.islink(target) else target
         folder = os.path.dirname(target) or "."
         os.makedirs(folder, exist_ok=True)
         temporary = make_temporary_path(target)
         try:
-            with _add_path_to_errors(target), open(temporary, "xb") as f:
+            with _add_path_to_errors(target), _create_like(temporary, target) as f:
                 f.write(data)
                 _fsync_file(f)
             replace_file(temporary, target)
@@ -262,12 +277,22 @@ class LocalFiles:
         _fsync_folder(os.path.dirname(target) or ".")
 
 
+def _create_like(path: str, original: str) -> BinaryIO:
+    """Open a new file for writing. It has the permissions of the file `original` from the start, if that exists."""
+    if not os.path.isfile(original):
+        return open(path, "xb")
+    access = read_local_access(original)
+    file = open(path, "xb", opener=functools.partial(os.open, mode=0o600))  # noqa: SIM115
+    set_local_access(path, access)
+    return file
+
+
 def replace_file(source: str, target: str) -> None:
     """Move a local file to `target`, which may exist. This is atomic if the mount can rename."""
     try:
         os.replace(source, target)
     except OSError as e:
-        if e.errno not in CANNOT_RENAME:
+        if e.errno not in (*CANNOT_RENAME, errno.EBUSY):  # busy if the file itself is mounted
             raise
         if os.path.isfile(target):
             _copy_over_file(source, target)
@@ -303,7 +328,12 @@ def _copy_to_new_path(source: str, target: str) -> None:
 def _copy_over_file(source: str, target: str) -> None:
     """Overwrite a file, and restore it if that fails. If restoring fails too, a hidden copy remains beside it."""
     backup = make_temporary_path(target)
-    _copy_to_new_path(target, backup)
+    _create_like(backup, target).close()
+    try:
+        _copy_file(target, backup, "wb")
+    except BaseException:
+        os.remove(backup)
+        raise
     try:
         _copy_file(source, target, "wb")
     except BaseException:

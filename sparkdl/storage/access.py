@@ -1,0 +1,65 @@
+"""The permissions of a file or folder, which its replacement takes over."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+ACL_ATTRIBUTES = ("system.posix_acl_access", "system.posix_acl_default")
+
+
+class Access(NamedTuple):
+    """The mode, owner, group and access control list of a path. The last three are in the file system's own form."""
+
+    mode: int
+    owner: Any
+    group: Any
+    acl: Any
+
+    def for_file(self) -> Access:
+        """Return the permissions of a file that replaces this folder."""
+        return self._replace(mode=self.mode & 0o666, acl=None)
+
+    def for_folder(self) -> Access:
+        """Return the permissions of a folder that replaces this file. Whoever may read the file may enter it."""
+        return self._replace(mode=self.mode | (self.mode & 0o444) >> 2, acl=None)
+
+    def for_staging(self) -> Access:
+        """Return the permissions of a staging folder for this path, which only the path's writers may enter.
+
+        Executors that run under another account write through the group's or the others' permissions.
+        """
+        writers = self.mode & 0o022
+        return self._replace(mode=self.mode & stat.S_ISGID | 0o700 | writers << 1 | writers | writers >> 1)
+
+
+def read_local_access(path: str) -> Access:
+    """Return the permissions of a local path."""
+    status = os.stat(path)
+    acl = {}
+    for name in ACL_ATTRIBUTES if hasattr(os, "getxattr") else ():
+        with suppress(OSError):  # the path or its file system has none
+            acl[name] = os.getxattr(path, name)
+    return Access(stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, acl)
+
+
+def set_local_access(path: str, access: Access) -> None:
+    """Give a local path these permissions, as far as this account and the mount allow."""
+    for owner in (-1, access.owner):  # only root may change the owner
+        with suppress(OSError):
+            os.chown(path, owner, access.group)
+    for name in ACL_ATTRIBUTES if hasattr(os, "setxattr") else ():
+        with suppress(OSError):
+            if name in (access.acl or ()):
+                os.setxattr(path, name, access.acl[name])
+            else:
+                os.removexattr(path, name)
+    with suppress(OSError):
+        os.chmod(path, access.mode if os.stat(path).st_gid == access.group else limit_group(access.mode))
+
+
+def limit_group(mode: int) -> int:
+    """Return a mode whose group may do no more than everyone else, for a path that could not keep its group."""
+    return mode & ~0o070 | mode & mode << 3 & 0o070
