@@ -13,7 +13,7 @@ from sparkdl.lazy import export_lazily
 
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 if TYPE_CHECKING:
     from sparkdl import config, data, errors, lake, ml, nn, optim, strategies, tasks, tracking, train, tuning  # noqa: F401

@@ -13,11 +13,10 @@ from tests.support.releases import GOLDEN
 TOLERANCE = 0.05
 # If the seeds' standard deviation exceeds this share of the error, a program runs with all of them instead of one.
 MAX_SPREAD = 0.01
-FILES = [json.loads(path.read_text()) | {"commit": path.parent.name} for path in GOLDEN.glob("*/quality.json")]
+FILES = [json.loads(path.read_text()) for path in GOLDEN.glob("*/quality.json")]
 FILES.sort(key=lambda file: tuple(map(int, file["version"].split("."))))
 RECORDS = {file["version"]: file["programs"] for file in FILES}
 LATEST = FILES[-1]["programs"]
-PREVIOUS_RELEASE = FILES[-1]["commit"]
 
 
 def compute_spread(name):

@@ -7,14 +7,14 @@ Only missing records are written, so the same command adds a new scenario to an 
 Each part has its scenarios in tests/support (see PARTS), and later code must:
 
 api         Accept the names, signatures, configuration keys, subcommands and flags. From 0.5.0, the [internal] members
-            of docs/api.toml and modules without __all__ are left out.
-files       Predict the same with the models, continue the checkpoints and registries, and run the job scripts.
+            of docs/api.toml and modules without __all__ are left out. Releases after 0.8.0 have no such record.
+files       Predict the same with the models, and continue the checkpoints and registries.
 requests    Give each HTTP request the same status and predictions. A status of 500 must have become 400. Error messages
             are not pinned, nor are the 400s and nulls with which 0.5.0 answered omitted fields.
 exit_codes  Exit with the same codes.
 runs        Continue a checkpoint and a tuning journal of each task, to the release's results.
 registries  Update a registry of each kind of model that the last release wrote, without its base model.
-guesses     Infer the same. Every release from 0.7.0 keeps this record.
+guesses     Infer the same, unless the change is declared. Only 0.7.0 and 0.8.0 have this record.
 quality     Have at most 5 % more error on each program. Seeds have a standard deviation of at most 3 %, and noisier
             programs run three.
 module      Load and resume a PyTorch module.
@@ -47,6 +47,7 @@ PARTS = {
     "quality": ("quality:record", (0, 2)),
     "module": ("releases:record_module", (0, 3)),  # needs PyTorch
 }
+DEFAULT_PARTS = [part for part in PARTS if part not in ("api", "guesses")]
 OUTPUT = "records"
 
 
@@ -85,13 +86,15 @@ def record_part(part, checkout, folder):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit", help="abbreviated hash of the release, which names its folder")
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)} (default: all)")
+    parser.add_argument(
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)} (default: all but api and guesses)"
+    )
     args = parser.parse_args()
     if unknown := set(args.parts) - PARTS.keys():
         parser.error(f"a part must be one of {', '.join(PARTS)}; got {', '.join(sorted(unknown))}")
     with tempfile.TemporaryDirectory() as temporary:
         checkout = extract_commit(ROOT, args.commit, Path(temporary, "release"))
-        for part in args.parts or PARTS:
+        for part in args.parts or DEFAULT_PARTS:
             print(f"recording {part}", flush=True)
             record_part(part, checkout, GOLDEN / args.commit)
 

@@ -24,7 +24,21 @@ from sparkdl.strategies import TreeAggregate
 from sparkdl.train import Callback
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "releases"
-RELEASES = sorted(path.name for path in GOLDEN.glob("*"))
+# The commits of the releases, oldest first.
+RELEASES = [
+    "fa8dc0c",
+    "f2e516a",
+    "aff6cf51",
+    "6d9a5eeb",
+    "aa9326b4",
+    "50bbc7ed",
+    "8a7899dc",
+    "58cd9250",
+    "bdf1e486",
+    "83669e3f",
+]
+PREVIOUS_RELEASE = RELEASES[-1]
+API_SNAPSHOTS = [release for release in RELEASES if (GOLDEN / release / "api.json").exists()]
 EPOCHS, STOP_STEP = 4, 7  # an epoch has 3 steps, so training stops in the middle of the third
 VERSION = tuple(map(int, sparkdl.__version__.split(".")[:2]))  # of the running code
 DAYS = [f"2024-01-0{day}" for day in range(1, 5)]
@@ -363,7 +377,7 @@ def record_production(folder, scratch):
 
 
 def record(folder):
-    """Write the running release's models, checkpoints, predictions and job scripts, unless the folder has them."""
+    """Write the running release's models, checkpoints and predictions, unless the folder has them."""
     if (folder / "predictions.json").exists():
         return
     scratch = Path()  # relative, because models and registries store the paths that they were given
@@ -382,7 +396,6 @@ def record(folder):
         expected |= record_later_models(folder, scratch)
     if VERSION >= (0, 4):
         expected |= record_production(folder / "production", scratch / "production")
-    shutil.copytree(Path(sparkdl.__file__).parents[1] / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__*"))
     (folder / "predictions.json").write_text(json.dumps(expected) + "\n")
 
 

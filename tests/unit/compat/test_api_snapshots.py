@@ -12,7 +12,7 @@ import pytest
 from sparkdl._compat import translate_deprecated_key
 from sparkdl.cli.commands import COMMANDS
 from tests.support import api_snapshot
-from tests.support.releases import GOLDEN, RELEASES
+from tests.support.releases import API_SNAPSHOTS, GOLDEN
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
 
@@ -56,7 +56,7 @@ def find_break(path, signature=None):
     return "; ".join(dict.fromkeys(api_snapshot.find_call_breaks(signature, obj)))
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", API_SNAPSHOTS)
 def test_exported_names_and_signatures_still_work(release):
     exports = read_snapshot(release)["exports"]
     breaks = {path: reason for path, signature in exports.items() if (reason := find_break(path, signature))}
@@ -68,7 +68,7 @@ def test_every_conflict_is_documented():
     assert [path for path in CONFLICTS if not re.search(rf"[`.]{path.partition(':')[2]}\b", guide)] == []
 
 
-@pytest.mark.parametrize("release", [release for release in RELEASES if release != FIRST_RELEASE])
+@pytest.mark.parametrize("release", [release for release in API_SNAPSHOTS if release != FIRST_RELEASE])
 def test_module_level_names_still_resolve(release):
     paths = [f"{module}:{name}" for module, names in read_snapshot(release)["modules"].items() for name in ("", *names)]
     listing = GOLDEN / release / "removed.txt"
@@ -76,7 +76,7 @@ def test_module_level_names_still_resolve(release):
     assert {path for path in paths if find_break(path)} == set(removed)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", API_SNAPSHOTS)
 def test_configuration_keys_are_still_accepted(release):
     def normalize(key):
         return translate_deprecated_key(re.sub(r"\[\w+\]", "", key)), *re.findall(r"\[\w+\]", key)
@@ -90,7 +90,7 @@ def flags():
     return api_snapshot.describe_flags()
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", API_SNAPSHOTS)
 def test_command_line_flags_are_still_offered(release, flags):
     released = read_snapshot(release)["flags"]
     assert f"{api_snapshot.PROGRAM} simulate" in released, "The snapshot must include the subcommands."

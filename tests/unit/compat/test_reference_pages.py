@@ -17,7 +17,7 @@ from sparkdl._compat.importer import resolve_moved_module
 from sparkdl.cli.commands import COMMANDS
 from sparkdl.versions import tomllib
 from tests.support.api_snapshot import ROOT
-from tests.support.releases import GOLDEN, RELEASES
+from tests.support.releases import API_SNAPSHOTS, GOLDEN
 
 API = tomllib.loads((ROOT / "docs/api.toml").read_text(encoding="utf-8"))
 LISTED = [
@@ -46,7 +46,7 @@ def read_public_modules():
 def list_released_names():
     """List what the releases exported as "module:name", and their modules as "module:", by old and current paths."""
     paths = set()
-    for release in RELEASES:
+    for release in API_SNAPSHOTS:
         snapshot = json.loads((GOLDEN / release / "api.json").read_text())
         paths |= snapshot["exports"].keys()
         paths |= {f"{module}:{name}" for module, names in snapshot["modules"].items() for name in ("", *names)}

@@ -20,10 +20,9 @@ from tests.support import released_registries
 from tests.support.draws import GRID
 from tests.support.lakes import CheckedTables, Tables, run_night
 from tests.support.quality import UNRELEASED_PROGRAMS
-from tests.support.quality_records import PREVIOUS_RELEASE
 from tests.support.released_registries import DAYS, KINDS
 from tests.support.released_runs import narrow_forecaster
-from tests.support.releases import GOLDEN, read_records
+from tests.support.releases import GOLDEN, PREVIOUS_RELEASE, read_records
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

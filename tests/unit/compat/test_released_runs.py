@@ -14,8 +14,7 @@ from sparkdl.tasks.registry import BUILT_IN
 from tests.support import released_runs
 from tests.support.draws import GRID
 from tests.support.quality import UNRELEASED_PROGRAMS
-from tests.support.quality_records import FILES, PREVIOUS_RELEASE
-from tests.support.releases import GOLDEN, read_records
+from tests.support.releases import GOLDEN, PREVIOUS_RELEASE, RELEASES, read_records
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -25,7 +24,7 @@ JOURNALS = read_records("journals.json")
 
 def select_distinct(records):
     """Return the keys of the records to run. Of releases with equal results, the oldest and the last suffice."""
-    newest_first = [key for file in reversed(FILES) for key in records if key[0] == file["commit"]]
+    newest_first = [key for release in reversed(RELEASES) for key in records if key[0] == release]
     oldest = {(key[1], repr(records[key])): key for key in newest_first}.values()
     return [key for key in records if GRID == "all" or key[0] == PREVIOUS_RELEASE or key in oldest]
 

@@ -15,7 +15,7 @@ from sparkdl.tasks.registry import BUILT_IN
 from sparkdl.versions import tomllib
 from tests.support import quality
 from tests.support.history import commit_all, find_commit, run_git
-from tests.support.quality_records import PREVIOUS_RELEASE
+from tests.support.releases import PREVIOUS_RELEASE
 from tests.support.replay import __main__ as replay
 from tests.support.replay import fits
 from tests.support.spark_processes import ROOT, environment
