@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import posixpath
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -12,16 +13,17 @@ import pyarrow as pa
 from sparkdl._stopping import get_stop_request, use_stop_request
 from sparkdl._text import mark_macro
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
+from sparkdl.api.inspection.shareable import build_shareable_report
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli.saving import (
     METRICS,
+    REPORT,
     check_model_can_be_saved,
     check_output_paths,
     find_legacy_metrics_file,
     save,
-    save_report,
 )
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
@@ -45,6 +47,8 @@ from sparkdl.versions import create_dataframe
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
     from pyspark.sql.types import StructType
+
+log = logging.getLogger(__name__)
 
 
 class TrainingJobResult(NamedTuple):
@@ -163,8 +167,8 @@ def save_and_test_model(
 ) -> TrainingJobResult:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
-    The report analyzes the rows `shown`, by default `test`. The test rows of histories continue the rows `trained_on`.
-    Nothing is written if training was interrupted.
+    The report sums over the rows `shown`, by default `test`, and shows none of them. The test rows of histories
+    continue the rows `trained_on`. Nothing is written if training was interrupted.
 
     Raises:
         TrainingError: If the model had to be saved to a fallback location.
@@ -197,13 +201,24 @@ def save_and_test_model(
     except SparkdlError as e:
         if output.model is None:
             raise
-        save_report(model, output.model, None)
+        _save_report(model, output.model, None)
         raise type(e)(f"Evaluation on data.test failed: {e} The trained model was saved to {output.model}.") from e
     finally:
         for path in filter(None, (metrics_path, find_legacy_metrics_file(output))):
             write_json(resolve_filesystem(path), path, metrics)
-    report_path = None if output.model is None else save_report(model, output.model, test if shown is None else shown)
+    report_path = None if output.model is None else _save_report(model, output.model, test if shown is None else shown)
     return TrainingJobResult(model, metrics, output.model, metrics_path, checkpoints, report_path)
+
+
+def _save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
+    """Write report.html into the model folder and return its path. On failure, log it and return None."""
+    path = posixpath.join(folder, REPORT)
+    try:
+        build_shareable_report(model, data).save(path)
+    except Exception as e:
+        log.warning("the report of the model could not be written: %s: %s", type(e).__name__, e)
+        return None
+    return path
 
 
 def open_dataset(
