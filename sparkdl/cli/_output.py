@@ -15,10 +15,11 @@ from sparkdl.data.names import match_column_name_case
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.pins import Pins, pin_input, report_conflicts, require_no_staged_rows
-from sparkdl.storage.files import FileInfo, Files, make_temporary_path
+from sparkdl.storage.files import FileInfo, Files
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.storage.folders import move_into_place
+from sparkdl.storage.outputs import replace_rows
 from sparkdl.storage.pinning import build_conflict, pin_replaced_files, require_unchanged
+from sparkdl.storage.staging import recover, remove_leftovers
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -60,7 +61,7 @@ class PredictionOutputOptions:
     single_file: bool = field(default=False, kw_only=True)
 
     def check_can_write(self) -> None:
-        """Check that predictions can be written to `path`, without writing anything.
+        """Check that predictions can be written to `path`, after recovering a stopped job's commit there.
 
         Raises:
             ConfigError: If `single_file` is combined with `partition_by` or a table format such as Delta, if the path
@@ -78,6 +79,8 @@ class PredictionOutputOptions:
             from sparkdl.lake.output.tables import find_table_output
 
             table = find_table_output(spark, self.path, file_format, self.options)
+        if table is None:
+            recover(resolve_filesystem(self.path), self.path)
         if not self.overwrite and (
             resolve_filesystem(self.path).exists(self.path) if table is None else table.exists()
         ):
@@ -100,6 +103,8 @@ def pin_job(
     a table, if it is one. `sources` are the input paths, and `options` are the reader options.
     """
     pins = Pins()
+    if table is None:
+        remove_leftovers(resolve_filesystem(output.path), output.path)
     if output.overwrite and table is not None:
         pins = table.pin(in_place=in_place)
     elif output.overwrite and output.format.lower() in FILES:
@@ -162,16 +167,14 @@ def select_output_columns(columns: Sequence[str], inputs: Sequence[str], output:
 
 
 def write_single_file(
-    write_folder: Callable[[str], None], files: Files, path: str, pinned: Mapping[str, FileInfo] | None = None
+    write_folder: Callable[[str], None], files: Files, path: str, pinned: Mapping[str, FileInfo]
 ) -> None:
     """Write to a temporary folder, then move its only part file to `path`.
 
     `pinned` is the state of `path` that was recorded earlier. The move fails if `path` has changed since then.
     """
-    draft = make_temporary_path(path)
-    try:
-        write_folder(draft)
-        (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
-        move_into_place(files, f"{draft}/{part}", path, pinned)
-    finally:
-        files.delete(draft)
+    with replace_rows(files, path, pinned) as draft:
+        parts = f"{draft}-parts"
+        write_folder(parts)
+        (part,) = (name for name in files.listdir(parts) if name.startswith("part-"))
+        files.rename(f"{parts}/{part}", draft)

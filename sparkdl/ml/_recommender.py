@@ -26,7 +26,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator
 from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import add_param_getters, add_param_setters, declare_param, get_param_values
-from sparkdl.ml.persistence import StageReader, StageWriter, _resolve_path
+from sparkdl.ml.persistence import USERS_FOLDER, StageReader, StageWriter, _resolve_path
 from sparkdl.ml.stages import StagePersistenceMixin
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.tasks.groups import get_schema, map_groups
@@ -35,7 +35,6 @@ from sparkdl.versions import create_dataframe
 
 log = logging.getLogger(__name__)
 
-USERS_FOLDER = "users"
 SOLVER_PARAMS = (
     "alpha",
     "blockSize",
@@ -286,7 +285,9 @@ class _ModelWriter(StageWriter):
         if posixpath.normpath(path.removeprefix("file:")) == self._stage._loaded_from:
             raise ConfigError(f"The model reads its users from {path}, so it cannot replace that. Choose another path.")
         super().save(path)
-        self._stage._users.write.parquet(posixpath.join(path, USERS_FOLDER))
+
+    def _write_rows(self, folder: str) -> None:
+        self._stage._users.write.parquet(posixpath.join(folder, USERS_FOLDER))
 
 
 class _ModelReader(StageReader[NeuralNetworkRecommendationModel]):

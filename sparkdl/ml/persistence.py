@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import posixpath
+import re
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -23,8 +24,8 @@ from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.folders import find_complete_folder, publish_folder
 from sparkdl.storage.location import Location
+from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.train import Metric
 
@@ -38,6 +39,12 @@ SEARCH_RESULTS = ("trials", "bestSettings")  # attributes of a search model that
 TRAINED = "model"
 INITIAL = "initialModel"
 SUMMARY = "summary"
+USERS_FOLDER = "users"  # of a recommender
+# The files of a saved stage, which may be nested in a search.
+STAGE_FILE = re.compile(
+    rf"(estimator/|bestModel/)*((metadata|{USERS_FOLDER})/(part-\d+[-.\w]*|_SUCCESS)"
+    rf"|({TRAINED}|{INITIAL})/((model|history)\.json|(weights|encoders)\.safetensors))"
+)
 
 
 class StageWriter(MLWriter):
@@ -48,7 +55,7 @@ class StageWriter(MLWriter):
         self._stage = stage
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Save the stage. An existing folder is replaced only after the new one is complete.
+        """Save the stage. An existing stage is replaced only after the new one is complete, and other files stay.
 
         Raises:
             ConfigError: If the path exists and `overwrite()` was not called, or a param cannot be serialized.
@@ -58,11 +65,22 @@ class StageWriter(MLWriter):
         contents = self.serialize_to_files()
         Location(files, path).require_replaceable()
         try:
-            publish_folder(files, path, contents, self.shouldOverwrite, required=["metadata"])
+            publish_folder(
+                files,
+                path,
+                contents,
+                self.shouldOverwrite,
+                is_own=_is_stage_file,
+                required=["metadata"],
+                write_more=self._write_rows,
+            )
         except FileExistsError as e:
             raise ConfigError(
                 f"{path} exists. Choose another path, or save with write().overwrite().save(path)."
             ) from e
+
+    def _write_rows(self, folder: str) -> None:
+        """Write the stage's DataFrames, if it has any, into its new folder."""
 
     def serialize_to_files(self) -> dict[str, bytes]:
         """Serialize the stage and its nested stages to a dict from relative path to bytes."""
@@ -155,6 +173,10 @@ class StageReader(MLReader[Any], Generic[S]):
             if name in metadata:
                 setattr(stage, name, metadata[name])
         return stage  # type: ignore[no-any-return]
+
+
+def _is_stage_file(name: str) -> bool:
+    return STAGE_FILE.fullmatch(name) is not None
 
 
 def _resolve_path(path: str, spark: Any) -> str:

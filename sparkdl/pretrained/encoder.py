@@ -7,6 +7,7 @@ import json
 import logging
 import operator
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -45,17 +46,24 @@ from sparkdl.pretrained.registry import get_family
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, merge_lora_adapters, to_transformers
-from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.location import Location
+from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.session import open_session_filesystem
+from sparkdl.storage.staging import recover
 from sparkdl.storage.tensors import select_and_strip_prefix
 
 log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 1
 UNEXPORTED_KEYS = ("dtype", "torch_dtype", "auto_map")  # of config.json; an export has float32 weights and no code
+# The files of an export. Any that stayed beside another model's would change how that model is loaded.
+EXPORTED_FILE = re.compile(
+    r"(\d_\w+/)?(config\.json|model\.safetensors)|adapter_model\.safetensors|chat_template\.jinja|(tokenizer|modules"
+    r"|(adapter|generation|preprocessor|tokenizer|sentence_bert)_config|config_sentence_transformers"
+    r"|special_tokens_map|added_tokens)\.json"
+)
 LORA_RANK = 8
 TAGGER_LORA_RANK = 32  # every word is a label, so larger adapters pay even on few rows
 BATCH_TEXTS = 4096  # tokenized together
@@ -330,7 +338,7 @@ class Encoder:
 
         Args:
             path: Local path or URL of the folder.
-            overwrite: Replace an existing exported model, once the new one is completely written.
+            overwrite: Replace the files of an exported model, once the new ones are complete. Other files stay.
 
         Raises:
             ConfigError: If the path exists and `overwrite` is false, or it holds something other than a model.
@@ -449,13 +457,29 @@ class Encoder:
 
 
 def publish_model(path: str, contents: Mapping[str, bytes], overwrite: bool) -> None:
-    """Write the files of an exported model or adapter. `overwrite` replaces only an earlier export of the same kind."""
+    """Write the files of an exported model or adapter. `overwrite` replaces only the files of an earlier export."""
     files = open_session_filesystem(path) if is_remote(path) else LocalFiles()
     marker = ADAPTER_CONFIG if ADAPTER_CONFIG in contents else CONFIG
-    if files.exists(path) and not (overwrite and files.exists(f"{path}/{marker}")):
+    Location(files, path).require_outside_tables()
+    recover(files, path)
+    is_export = _describes_model(files, f"{path}/{marker}")
+    if files.exists(path) and not (overwrite and (is_export or not Location(files, path).contents)):
         raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
-    Location(files, path).require_replaceable()
-    publish_folder(files, path, contents, overwrite)
+
+    def is_own(name: str) -> bool:
+        return is_export and (name in contents or EXPORTED_FILE.fullmatch(name) is not None)
+
+    # The configuration comes last, because it marks the folder as a model.
+    ordered = dict(sorted(contents.items(), key=lambda file: file[0] == marker))
+    publish_folder(files, path, ordered, overwrite, is_own=is_own)
+
+
+def _describes_model(files: Files, path: str) -> bool:
+    """Return whether a file is the configuration of a model or an adapter, and not that of some other program."""
+    try:
+        return not {"model_type", "peft_type", "architecture"}.isdisjoint(json.loads(files.read_bytes(path)))
+    except (OSError, ValueError, TypeError):
+        return False
 
 
 def _select_single_column(values: Any) -> Any:

@@ -185,10 +185,14 @@ class LocalFiles:
         """Give a file or folder these permissions, as far as this account and the mount allow."""
         set_local_access(to_local_path(path), access)
 
-    def is_mount(self, path: str) -> bool:
-        """Return whether a folder must stay in place: a mount point, or the working directory or one of its parents."""
-        folder = to_local_path(path)
-        return os.path.ismount(folder) or f"{os.path.realpath(os.curdir)}/".startswith(f"{folder}/")
+    def is_fixed(self, path: str) -> bool:
+        """Return whether a resolved path is mounted, holds the working directory, or is a folder that may not move."""
+        with suppress(OSError), open("/proc/self/mountinfo", errors="replace") as mounts:  # `ismount` misses binds
+            if any(line.split()[4] == path.replace(" ", r"\040") for line in mounts):
+                return True
+        is_current = f"{os.path.realpath(os.curdir)}/".startswith(f"{path}/")
+        is_movable = os.access(os.path.dirname(path), os.W_OK) and not os.path.ismount(path) and not is_current
+        return os.path.isdir(path) and not is_movable
 
     def read_bytes(self, path: str) -> bytes:
         with open(_require_regular_file(to_local_path(path)), "rb") as f:
@@ -287,13 +291,17 @@ def _create_like(path: str, original: str) -> BinaryIO:
     return file
 
 
+def try_replace_file(source: str, target: str) -> bool:
+    """Atomically move a local file to `target`, which may exist. Return False if the mount cannot do that."""
+    with _ignore_errors((*CANNOT_RENAME, errno.EBUSY)):  # busy if the file itself is mounted
+        os.replace(source, target)
+        return True
+    return False
+
+
 def replace_file(source: str, target: str) -> None:
     """Move a local file to `target`, which may exist. This is atomic if the mount can rename."""
-    try:
-        os.replace(source, target)
-    except OSError as e:
-        if e.errno not in (*CANNOT_RENAME, errno.EBUSY):  # busy if the file itself is mounted
-            raise
+    if not try_replace_file(source, target):
         if os.path.isfile(target):
             _copy_over_file(source, target)
         else:
@@ -364,6 +372,31 @@ def list_folder(files: Files, path: str) -> list[str]:
         return files.listdir(path)
     except FileNotFoundError:
         return []
+
+
+def list_paths(files: Files, path: str) -> Iterator[str]:
+    """Yield the relative path of every file below `path`, or "" if it is a file.
+
+    Symbolic links count as files. Empty local folders are included, with a final slash.
+    """
+    if hasattr(files, "walk"):
+        with suppress(FileNotFoundError):
+            names = [file.name for file in files.walk(path)]
+            yield from names or ([files.stat(path).name] if hasattr(files, "stat") else [])
+    elif os.path.isfile(path := to_local_path(path)):
+        yield ""
+    else:
+        for parent, folders, names in os.walk(path, onerror=_raise_unless_missing):
+            prefix = "" if parent == path else f"{os.path.relpath(parent, path)}/"
+            links = [name for name in folders if os.path.islink(os.path.join(parent, name))]
+            yield from (prefix + name for name in (*names, *links))
+            if prefix and not (folders or names):
+                yield prefix
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
 
 
 @functools.cache

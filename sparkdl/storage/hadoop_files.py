@@ -6,7 +6,7 @@ import errno
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from sparkdl._security import read_security
 from sparkdl.credentials import redact_text
 from sparkdl.storage import files
+from sparkdl.storage.access import Access, limit_group
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, _open_filesystem, is_remote
 from sparkdl.storage.hadoop_settings import StoreSettings, read_hadoop_configuration, read_store_settings
 
@@ -129,6 +130,43 @@ class HadoopFiles:
         for name, size, modified in entries:
             yield files.FileInfo(name.removeprefix(prefix).lstrip("/"), int(size), int(modified))
 
+    def read_access(self, path: str) -> Access:
+        """Return the permissions of a file or folder."""
+        with _translate_java_errors(path):
+            system, target = self.get_filesystem(path), self.to_hadoop_path(path)
+            status = system.getFileStatus(target)
+            acl = system.getAclStatus(target).getEntries() if status.hasAcl() else None
+            return Access(status.getPermission().toShort(), status.getOwner(), status.getGroup(), acl)
+
+    def set_access(self, path: str, access: Access) -> None:
+        """Give a file or folder these permissions, as far as this account and the file system allow."""
+        system, target = self.get_filesystem(path), self.to_hadoop_path(path)
+        current = self.read_access(path)
+        mode = access.mode if current.group == access.group else limit_group(access.mode)
+        for owner in (None, access.owner) if current[1:3] != access[1:3] else ():  # only a superuser may set the owner
+            with suppress(Py4JJavaError):
+                system.setOwner(target, owner, access.group)
+                mode = access.mode
+        with suppress(Py4JJavaError):
+            if current.acl is not None:
+                system.removeAcl(target)
+            if access.acl is not None:
+                system.modifyAclEntries(target, access.acl)
+        with suppress(Py4JJavaError):
+            system.setPermission(target, self._jvm.org.apache.hadoop.fs.permission.FsPermission(mode))
+
+    def is_fixed(self, path: str) -> bool:
+        """Return whether a folder may not move, or would lose its encryption zone or its snapshots to a new one."""
+        if self.scheme(path) in OBJECT_SCHEMES or not self.exists(path):
+            return False
+        system, target = self.get_filesystem(path), self.to_hadoop_path(path)
+        status = system.getFileStatus(target)
+        with suppress(Py4JJavaError):
+            system.access(target.getParent(), self._jvm.org.apache.hadoop.fs.permission.FsAction.WRITE)
+            is_zone = status.isEncrypted() and not system.getFileStatus(target.getParent()).isEncrypted()
+            return bool(is_zone or status.isSnapshotEnabled())
+        return bool(status.isDirectory())
+
     def read_bytes(self, path: str) -> bytes:
         size = self.size(path)
         with _translate_java_errors(path):
@@ -177,13 +215,21 @@ class HadoopFiles:
         with _translate_java_errors(path):
             system = self.get_filesystem(path)
             target = self.to_hadoop_path(path)
-            if system.exists(target) and system.getFileStatus(target).isDirectory():
+            exists = system.exists(target)
+            if exists and system.getFileStatus(target).isDirectory():
                 raise files.PathIsFolderError(f"Cannot write the file {path}: it is a folder.")
             try:
                 self._upload(system, temporary, data)
+                if exists:
+                    self.set_access(temporary, self.read_access(path))
+                if self.scheme(path) == "hdfs":
+                    option = self._jvm.org.apache.hadoop.fs.Options.Rename.OVERWRITE
+                    options = self._jvm.java.lang.reflect.Array.newInstance(option.getClass(), 1)
+                    options[0] = option
+                    system.rename(self.to_hadoop_path(temporary), target, options)
                 # Some file systems cannot rename onto an existing file. There the path is briefly missing, but a
                 # reader never sees a partial file.
-                if not system.rename(self.to_hadoop_path(temporary), target):
+                elif not system.rename(self.to_hadoop_path(temporary), target):
                     system.delete(target, False)
                     self._rename(system, temporary, path)
             finally:

@@ -12,9 +12,9 @@ from typing import Literal, NamedTuple
 
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
-from sparkdl.storage.files import INCOMPLETE, Files, to_local_path
+from sparkdl.storage.files import INCOMPLETE, Files, list_paths, to_local_path
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.storage.markers import SYSTEM_FILE
+from sparkdl.storage.markers import INNER_STAGING, SYSTEM_FILE
 
 Kind = Literal["missing", "table", "inside_table", "model", "file", "empty", "part_files", "other_files"]
 
@@ -34,8 +34,8 @@ PART_FILE = re.compile(r"([^/]+=[^/]*/)*part-\d+[-\w]*(\.\w+)*(?<!\.bak)")
 BOOKKEEPING = re.compile(
     r"([^/]+=[^/]*/)*(_SUCCESS|_(common_)?metadata|_(started|committed)_\w+|\.[^/]+\.crc|[^/]*_\$folder\$|\.gitkeep"
     rf"|{SYSTEM_FILE}|(_temporary|\.spark(dl)?-staging-[^/]+|scored-[0-9a-f]{{32}})/.*"
-    r"|\.sparkdl\.lock[.\w]*"
-    r"|\.[^/=]+=[^/]*\.(lock(\.alive)?|(new|old)-[0-9a-f]{8}/.*))"  # from replacing a partition's folder
+    rf"|{INNER_STAGING}(/.*)?"
+    r"|\.[^/=]+=[^/]*\.(lock(\.alive)?|(new|old|staging)-[0-9a-f]{8}/.*))"  # from replacing a partition's folder
 )
 # Names of the files by which schedulers and file managers mark a folder.
 _STATES = "done|ready|success|ok|completed?|finished|keep|placeholder|flag|marker|trigger"
@@ -113,8 +113,8 @@ class Location:
     @cached_property
     def contents(self) -> list[str]:
         """The relative paths of all files below the folder, without markers, checksums and uncommitted files."""
-        names = _walk(self.files, self.path) if self.entries else ()
-        return sorted(name for name in names if not BOOKKEEPING.fullmatch(name))
+        names = list_paths(self.files, self.path) if self.entries else ()
+        return sorted(name for name in names if not name.endswith("/") and not BOOKKEEPING.fullmatch(name))
 
     def is_marker(self, name: str) -> bool:
         """Return whether a file of `contents` is a marker such as `_DONE`, which holds no data."""
@@ -236,17 +236,3 @@ def _iterate_parents(path: str) -> Iterator[str]:
     while rest != "/":
         rest = posixpath.dirname(rest)
         yield root + rest
-
-
-def _walk(files: Files, folder: str) -> Iterator[str]:
-    """Yield the relative path of every file below a folder. Symbolic links count as files."""
-    if hasattr(files, "walk"):
-        yield from (file.name for file in files.walk(folder))
-        return
-    for parent, folders, names in os.walk(folder, onerror=_raise):
-        links = [name for name in folders if os.path.islink(os.path.join(parent, name))]
-        yield from (os.path.relpath(os.path.join(parent, name), folder) for name in (*names, *links))
-
-
-def _raise(error: OSError) -> None:
-    raise error

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from sparkdl.credentials import redact
 from sparkdl.errors import Cancelled, ConflictError
 from sparkdl.storage.files import FileInfo, Files, to_local_path
-from sparkdl.storage.markers import SYSTEM_FILE, is_hidden
+from sparkdl.storage.markers import INNER_STAGING, SYSTEM_FILE, is_hidden
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,8 @@ def pin_replaced_files(files: Files, path: str) -> dict[str, FileInfo]:
 
     Hidden files are included, because other writers stage their rows in hidden files.
     """
-    return pin_files(files, path, select=lambda name: not re.fullmatch(SYSTEM_FILE, name.rpartition("/")[2]))
+    ignored = re.compile(rf"(.*/)?({SYSTEM_FILE}|{INNER_STAGING}(/.*)?)", re.DOTALL)
+    return pin_files(files, path, select=lambda name: not ignored.fullmatch(name))
 
 
 def tag_local_file(status: os.stat_result) -> str:

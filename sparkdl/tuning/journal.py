@@ -19,7 +19,7 @@ from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder
-from sparkdl.storage.folders import publish_folder
+from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.tuning._limits import UNITS
 from sparkdl.tuning.trial_job import StateFiles

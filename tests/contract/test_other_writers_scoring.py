@@ -15,7 +15,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.cli.commands import predict
 from sparkdl.errors import ConflictError
 from sparkdl.storage.filesystems import open_filesystem
-from sparkdl.storage.folders import replace_folder
+from sparkdl.storage.outputs import replace_rows
 from sparkdl.storage.pinning import pin_replaced_files
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.other_writers import is_conflict, other_writer
@@ -249,14 +249,12 @@ def test_folder_on_an_object_store_keeps_a_late_object(call):
         files, path = open_filesystem(s3.url), f"{s3.url}/out"
         s3.put("out/part-0", b"old")
         moment = (
-            "sparkdl.storage.object_store:ObjectStoreFiles.rename"
-            if call
-            else "sparkdl.storage.folders:move_into_place"
+            "sparkdl.storage.object_store:ObjectStoreFiles.rename" if call else "sparkdl.storage.commit:Staging.commit"
         )
         with (
             other_writer(lambda: s3.put("out/late", b"theirs"), f"before {moment}", call=max(call, 1)),
             pytest.raises((ConflictError, FileExistsError)),
-            replace_folder(files, path, pinned=pin_replaced_files(files, path)) as draft,
+            replace_rows(files, path, pin_replaced_files(files, path)) as draft,
         ):
             files.write_bytes(f"{draft}/part-1", b"ours")
         assert s3.read_all() == {"out/part-0": b"old", "out/late": b"theirs"}

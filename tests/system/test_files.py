@@ -16,8 +16,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_temporary_path
 from sparkdl.storage.filesystems import open_filesystem
-from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.hadoop_files import HadoopFiles
+from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.records import read_json, write_json
 from tests.support.lakes import day
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import posixpath
 import re
-import secrets
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from pyspark.sql import DataFrameWriter, SparkSession
@@ -17,11 +15,10 @@ from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError
 from sparkdl.lake.output.pins import Pins
 from sparkdl.spark.errors import SPARK_ERRORS
-from sparkdl.storage.files import FileInfo, Files, list_folder, make_temporary_path
+from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
-from sparkdl.storage.folders import PATIENCE_S, move_into_place
-from sparkdl.storage.lock import Lock
-from sparkdl.storage.pinning import pin_replaced_files, require_unchanged
+from sparkdl.storage.outputs import commit_rows
+from sparkdl.storage.staging import get_draft_url, lock_for_commit, stage_output, stage_partitions
 
 # The S3A committers and managed platforms refuse the mode before they start a job.
 REFUSED_OVERWRITE = re.compile(
@@ -33,34 +30,23 @@ REFUSED_OVERWRITE = re.compile(
 def overwrite_partitions(writer: DataFrameWriter, files: Files, url: str, depth: int, pins: Pins) -> None:
     """Replace the partitions that occur in the rows, and keep the others. The writer partitions by `depth` columns.
 
-    The rows go to a hidden folder, whose partitions are then moved into place. Spark's dynamic overwrite would delete
-    the files that have arrived meanwhile.
+    The rows go to a staging folder, and one commit replaces all partitions or none. Spark's dynamic overwrite would
+    delete the files that have arrived meanwhile.
 
     Raises:
         ConflictError: If one of these partitions or the input is no longer as it was pinned.
     """
-    pinned = defaultdict[str, dict[str, FileInfo]](dict)
-    for name, file in pins.files.items():
-        *folders, inner = name.split("/", depth)
-        pinned[posixpath.join(url, *folders)][inner] = file._replace(name=inner)
-    draft = _name_draft(url)
-    try:
-        writer.save(draft)
-        if not files.exists(draft):
+    with stage_partitions(files, url) as staging:
+        writer.save(get_draft_url(staging, url))
+        if not files.exists(staging.draft):
             raise ConfigError(
-                f"Spark refuses a dynamic partition overwrite, and this process cannot see {redact_text(draft)} to "
-                "move the partitions itself. Delete that folder, and write to a table or to storage that both reach."
+                f"Spark has written the partitions to {redact_text(staging.folder)}, which this process cannot see. "
+                "Delete that folder, and write to a table or to storage that both reach."
             )
         pins.verify_input()
-        targets = {name: posixpath.join(url, name) for name in _iter_partitions(files, draft, depth)}
-        with Lock(files, posixpath.join(url, ".sparkdl.lock"), url, PATIENCE_S):
-            for target in list(targets.values())[1:]:  # so that a conflict is found before the first move
-                require_unchanged(target, pinned[target], pin_replaced_files(files, target))
-            for name, target in targets.items():
-                files.mkdirs(posixpath.dirname(target))
-                move_into_place(files, posixpath.join(draft, name), target, pinned[target])
-    finally:
-        files.delete(draft)
+        if partitions := list(_iter_partitions(files, staging.draft, depth)):
+            with lock_for_commit(staging):
+                commit_rows(staging, pins.files, partitions)
 
 
 def overwrite_dynamically(writer: DataFrameWriter, url: str) -> bool:
@@ -81,19 +67,15 @@ def try_writer(writer: DataFrameWriter, spark: SparkSession, path: str, partitio
     """Test a writer of an empty DataFrame on a temporary path, so that write errors appear before any row is scored."""
     files = locate(spark, path).files
     url = anchor_local_path(to_spark_url(path, spark), spark)
-    draft = _name_draft(url) if partition_by and files.exists(url) else make_temporary_path(url)
+    stage = stage_partitions if partition_by and files.exists(url) else stage_output
     with translate_spark_errors():
         try:
-            writer.save(draft)
-        except SPARK_ERRORS as e:
-            if url.partition("://")[0] in OBJECT_SCHEMES and "AccessDenied" in str(e):
-                return  # a policy may allow only the output's own prefix
-            raise
-    files.delete(draft)
-
-
-def _name_draft(folder: str) -> str:
-    return posixpath.join(folder, f".sparkdl-staging-{secrets.token_hex(4)}")
+            with stage(files, url) as staging:
+                writer.save(get_draft_url(staging, url))
+        except (*SPARK_ERRORS, OSError) as e:
+            # A policy may allow only the output's own prefix.
+            if url.partition("://")[0] not in OBJECT_SCHEMES or not re.search("AccessDenied|403", str(e)):
+                raise
 
 
 def _iter_partitions(files: Files, folder: str, depth: int) -> Iterator[str]:

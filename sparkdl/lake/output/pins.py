@@ -16,6 +16,7 @@ from sparkdl.storage.location import Location
 from sparkdl.storage.lock import LockHeldError
 from sparkdl.storage.markers import is_hidden
 from sparkdl.storage.pinning import blame_other_writers, build_conflict, is_visible, pin_files, require_unchanged
+from sparkdl.storage.staging import recover
 
 STAGING_FOLDER = re.compile(r"(^|/)(_temporary|\.spark-staging-[^/]+)/.*(?<!\.crc)$")
 STAGING_S = 24 * 3600  # older staged files are the remains of a failed job
@@ -53,6 +54,7 @@ def pin_input(location: Location, options: Mapping[str, Any]) -> Callable[[], No
     root, patterns = location.path, []
     if (glob := re.search(r"/[^/]*[*?\[{]", root)) and not location.files.exists(root):
         root, patterns = root[: glob.start()] or "/", root[glob.start() + 1 :].split("/")
+    recover(location.files, root)
     name_pattern = next((str(value) for key, value in options.items() if key.lower() == "pathglobfilter"), "*")
 
     def is_selected(name: str) -> bool:

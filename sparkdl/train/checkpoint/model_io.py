@@ -13,7 +13,7 @@ import errno
 import json
 import logging
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from typing import Any
@@ -31,8 +31,8 @@ from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.quantize import choose_matrix_types, export_int8_tensors, split_int8_tensors
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import find_complete_folder, publish_folder
 from sparkdl.storage.location import MODEL_FILES
+from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
 from sparkdl.train.checkpoint.warm_start import (
@@ -94,8 +94,17 @@ class ModelState:
     scaling: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
 
-def save_model(files: Files, path: str, state: ModelState, overwrite: bool = False) -> None:
-    """Write a model folder atomically. An existing model is replaced only once the new one is complete.
+def save_model(
+    files: Files,
+    path: str,
+    state: ModelState,
+    overwrite: bool = False,
+    *,
+    is_extra: Callable[[str], bool] | None = None,
+) -> None:
+    """Write a model folder. An existing model is replaced only once the new one is complete.
+
+    The folder's other files stay, except those that `is_extra` selects by relative path, such as the model's report.
 
     Raises:
         ConfigError: If the path exists and `overwrite` is false.
@@ -103,8 +112,12 @@ def save_model(files: Files, path: str, state: ModelState, overwrite: bool = Fal
         ValueError: If a custom layer or loss is not a dataclass.
     """
     contents = serialize_model_files(state)
+
+    def is_own(name: str) -> bool:
+        return name in (*FILES, ENCODERS) or (is_extra is not None and is_extra(name))
+
     try:
-        publish_folder(files, path, contents, overwrite, required=FILES)
+        publish_folder(files, path, contents, overwrite, is_own=is_own, required=FILES)
     except FileExistsError as e:
         raise ConfigError(f"The model folder {path} exists. Choose another path or pass overwrite=True.") from e
     except OSError as e:

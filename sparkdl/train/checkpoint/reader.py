@@ -13,7 +13,7 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, reraise_as
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
-from sparkdl.storage.folders import find_complete_folder
+from sparkdl.storage.outputs import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import from_safetensors, verify_checksum
 from sparkdl.train.checkpoint.incremental import apply_checkpoint_delta
@@ -85,7 +85,7 @@ def list_checkpoint_names(files: Files, folder: str, *, entries: list[str] | Non
     Pass the folder's listing as `entries` to save a request to an object store.
     """
     entries = list_folder(files, folder) if entries is None else entries
-    matches = (re.fullmatch(r"(step-\d+)|\.(step-\d+)\.old-[0-9a-f]+", name) for name in entries)
+    matches = (re.fullmatch(r"(step-\d+)|\.(step-\d+)\.(?:old|staging)-[0-9a-f]+", name) for name in entries)
     return sorted({match[1] or match[2] for match in matches if match}, key=parse_step, reverse=True)
 
 

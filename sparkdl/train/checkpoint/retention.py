@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import find_complete_folder, publish_folder
+from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.checkpoint.reader import DAMAGED, STATE, TENSORS, list_checkpoint_names, parse_step
@@ -110,7 +110,9 @@ class CheckpointFolder:
         keep |= bases
         # An interrupted overwrite leaves only a hidden backup. `newest` supersedes it, unless it is the best or a base.
         interrupted = {name.split(".")[1] for name in entries if name.startswith(".step-")}
-        keep |= {posixpath.basename(self._locate(name)) for name in interrupted & {*best, *bases}}
+        keep |= {
+            posixpath.relpath(self._locate(name), self.folder).split("/")[0] for name in interrupted & {*best, *bases}
+        }
         for name in entries:
             if (name.startswith(".step-") or name in names) and name not in keep:
                 self.files.delete(posixpath.join(self.folder, name))

@@ -17,7 +17,7 @@ from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.nn.transforms.torch_files import TORCH_SUFFIXES, read_state_dict
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import find_complete_folder
+from sparkdl.storage.outputs import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, read_metadata, verify_checksum
 

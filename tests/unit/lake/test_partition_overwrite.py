@@ -20,7 +20,7 @@ class RemoteWriter:
 
 
 def test_rows_that_the_client_cannot_move_are_not_reported_as_written(tmp_path):
-    with pytest.raises(ConfigError, match=r"cannot see .*\.sparkdl-staging-"):
+    with pytest.raises(ConfigError, match=r"\.sparkdl\.staging-.* cannot see"):
         overwrite_partitions(RemoteWriter(), LocalFiles(), str(tmp_path), 1, Pins())
 
 
@@ -29,6 +29,8 @@ def test_rows_that_the_client_cannot_move_are_not_reported_as_written(tmp_path):
     "leftover",
     [
         ".sparkdl-staging-0123abcd/day=1/shop=2/part-00000.parquet",
+        ".sparkdl.staging-0123abcd/new/day=1/shop=2/part-00000.parquet",
+        ".sparkdl.staging-0123abcd.lock",
         "day=1/.shop=2.new-0123abcd/part-00000.parquet",
         "day=1/.shop=2.old-0123abcd/part-00000.parquet",
         ".sparkdl.lock",

@@ -16,7 +16,7 @@ import pytest
 import sparkdl
 from sparkdl.nn import Dense, Layout
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.folders import find_complete_folder, publish_folder
+from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.state import TrainState
 

@@ -17,7 +17,8 @@ import sparkdl
 from sparkdl.cli._output import write_single_file
 from sparkdl.storage import files
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.folders import publish_folder
+from sparkdl.storage.outputs import publish_folder
+from sparkdl.storage.pinning import pin_replaced_files
 
 FILES = LocalFiles()
 
@@ -113,10 +114,12 @@ def copy_three_bytes(reader: BinaryIO, writer: BinaryIO) -> None:
 def test_predictions_are_restored_if_the_new_ones_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     output = tmp_path / "out.csv"
     output.write_bytes(b"old")
-    decline(monkeypatch, errno.ENOSYS, "os.rename")
-    monkeypatch.setattr(shutil, "copyfileobj", copy_three_bytes)
+    pinned = pin_replaced_files(FILES, str(output))
+    decline(monkeypatch, errno.ENOSYS, "os.rename", "os.replace")
+    copy = shutil.copyfileobj
+    monkeypatch.setattr(shutil, "copyfileobj", lambda a, b: (copy_three_bytes if b.name == str(output) else copy)(a, b))
     with pytest.raises(OSError, match="full"):
-        write_single_file(lambda draft: FILES.write_bytes(f"{draft}/part-0", b"longer"), FILES, str(output))
+        write_single_file(lambda draft: FILES.write_bytes(f"{draft}/part-0", b"longer"), FILES, str(output), pinned)
     assert output.read_bytes() == b"old"
 
 

@@ -1,0 +1,147 @@
+"""Staging folders: where they are, who holds them, and how those of stopped jobs are cleaned up.
+
+An output `out` is staged in `.out.staging-ID` beside it, under the lock `.out.lock`. If `out` must stay in place, it is
+staged in `out/.sparkdl.staging-ID`, under `out/.sparkdl.lock`. Jobs that write other partitions share that lock, and
+hold it only to commit. Until then, each has a lock on its staging folder.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+
+from sparkdl.errors import ConfigError
+from sparkdl.storage.commit import Staging
+from sparkdl.storage.files import Files, LocalFiles, list_folder, to_local_path
+from sparkdl.storage.lock import Lock, LockHeldError
+from sparkdl.storage.markers import STAGING
+
+PATIENCE_S = 600.0  # how long to wait for another job that writes to the same path
+INSIDE = "sparkdl"
+
+
+@contextmanager
+def stage_output(files: Files, path: str, *, wait: bool = False, skip_lock: bool = False) -> Iterator[Staging]:
+    """Lock an output, clean up after its stopped writers, and yield a private staging folder for it.
+
+    Args:
+        files: File system of `path`.
+        path: The output. A symbolic link stays, and its target is replaced.
+        wait: Whether to wait for another job that holds the lock, for up to PATIENCE_S.
+        skip_lock: Skip locking, because the caller already has exclusive access.
+
+    Raises:
+        ConfigError: If another job holds the lock, or if `path` is a whole bucket.
+    """
+    path = _resolve(files, path)
+    if re.fullmatch(r"\w+://[^/]+", path):
+        raise ConfigError(
+            f"Cannot replace the root of {path}: the output path must not be a whole bucket or file system. Use a "
+            f"folder inside it, such as {path}/output."
+        )
+    parent, name = posixpath.split(path)
+    is_inside = hasattr(files, "is_fixed") and files.is_fixed(path) and not os.path.isfile(path)
+    staging = _name_staging(files, path, path, INSIDE) if is_inside else _name_staging(files, path, parent, name)
+    with nullcontext() if skip_lock else _lock_output(staging, PATIENCE_S if wait else 0.0) as lock:
+        remove_leftovers(files, path, held=staging)
+        with _create(staging):
+            yield replace(staging, lock=lock)
+
+
+@contextmanager
+def stage_partitions(files: Files, path: str) -> Iterator[Staging]:
+    """Yield a private staging folder inside an output that other jobs may write to as well. See `lock_for_commit`."""
+    path = _resolve(files, path)
+    staging = _name_staging(files, path, path, INSIDE)
+    with Lock(files, f"{staging.folder}.lock", path) as lock, _create(staging):
+        yield replace(staging, lock=lock)
+
+
+@contextmanager
+def lock_for_commit(staging: Staging) -> Iterator[None]:
+    """Wait for the lock of an output whose partitions are staged, and clean up after its stopped writers."""
+    with _lock_output(staging, PATIENCE_S):
+        remove_leftovers(staging.files, staging.path, held=staging)
+        yield
+
+
+def get_draft_url(staging: Staging, path: str) -> str:
+    """Return the draft's path in the form of the output's `path`. Without `file:`, Spark might write it to HDFS."""
+    return f"file://{staging.draft}" if path.startswith("file:") else staging.draft
+
+
+def recover(files: Files, path: str) -> None:
+    """Finish or undo a stopped commit to `path` or to its folder, so that a reader finds all of its rows.
+
+    Raises:
+        ConfigError: If there is such a commit, and this account may not write there.
+        ConflictError: If a file that must be restored has been written again since.
+    """
+    for staging in list_stagings(files, path):
+        if staging.has_intent():
+            with _lock_output(staging, PATIENCE_S):
+                staging.settle()
+
+
+def remove_leftovers(files: Files, path: str, *, held: Staging | None = None) -> None:
+    """Do what `recover` does, and delete the staging folders of stopped jobs. The caller holds the lock of `held`."""
+    for staging in list_stagings(files, path):
+        if staging == held:
+            continue
+        is_held = held is not None and _get_lock_path(held) == _get_lock_path(staging)
+        with suppress(LockHeldError), nullcontext() if is_held else _lock_output(staging, 0.0):
+            staging.settle()
+            own_lock = f"{staging.folder}.lock"
+            with Lock(files, own_lock, path) if files.exists(own_lock) else nullcontext():
+                files.delete(staging.folder)
+
+
+def list_stagings(files: Files, path: str) -> list[Staging]:
+    """List the staging folders of an output and of the folder that holds it, whether their jobs run or not."""
+    path = _resolve(files, path)
+    parent, name = posixpath.split(path)
+    found = {}
+    for folder, outputs in ((parent, {name: path, INSIDE: parent}), (path, {INSIDE: path})):
+        with suppress(OSError):  # `path` may be a file, and users often may not list the parent of their own folder
+            for match in filter(None, map(STAGING.match, list_folder(files, folder))):
+                if match[1] in outputs:
+                    found[posixpath.join(folder, match[0])] = outputs[match[1]]
+    return [Staging(files, output, folder) for folder, output in found.items()]
+
+
+@contextmanager
+def _create(staging: Staging) -> Iterator[None]:
+    files = staging.files
+    try:
+        files.mkdirs(staging.folder)
+        if hasattr(files, "read_access") and hasattr(files, "set_access"):
+            # New files inherit the output's group and default ACL from the staging folder.
+            access = files.read_access(staging.path if files.exists(staging.path) else staging.folder)
+            files.set_access(staging.folder, access.for_staging())
+        yield
+    finally:
+        if not staging.has_intent():  # else the undo has failed too, and the next command repeats it
+            files.delete(staging.folder)
+
+
+def _resolve(files: Files, path: str) -> str:
+    if isinstance(files, LocalFiles):
+        return os.path.realpath(to_local_path(path))
+    return str(files.qualify(path) if hasattr(files, "qualify") else path).rstrip("/")
+
+
+def _name_staging(files: Files, path: str, folder: str, name: str) -> Staging:
+    return Staging(files, path, posixpath.join(folder, f".{name}.staging-{secrets.token_hex(4)}"))
+
+
+def _get_lock_path(staging: Staging) -> str:
+    return f"{staging.folder.rpartition('.')[0]}.lock"
+
+
+def _lock_output(staging: Staging, patience_s: float) -> Lock:
+    return Lock(staging.files, _get_lock_path(staging), staging.path, patience_s)
