@@ -108,6 +108,14 @@ def test_a_replay_scores_each_partition_before_it_is_learned(spark, tmp_path, ca
     config = write_lake(tmp_path, {number: build_day(number, 10 if number < 5 else 13) for number in range(1, 8)})
     (tmp_path / "temporary").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
+    modes = set()
+    publish = Registry.publish
+
+    def publish_and_look(*arguments):
+        modes.update(path.stat().st_mode & 0o777 for path in (tmp_path / "temporary").glob("sparkdl-replay-*"))
+        return publish(*arguments)
+
+    monkeypatch.setattr(Registry, "publish", publish_and_look)
     files = ["--json", str(tmp_path / "replay.json"), "--plot", str(tmp_path / "replay.png")]
     assert main(["replay", config, "--from", "2024-01-04", "--to", "2024-01-07", *files]) == 0
     assert "never retrained  baseline" in capsys.readouterr().out
@@ -117,6 +125,7 @@ def test_a_replay_scores_each_partition_before_it_is_learned(spark, tmp_path, ca
     assert changed["baseline"] == pytest.approx(14, rel=0.2)
     assert last["retrained"] < last["never_retrained"] / 3
     assert (tmp_path / "replay.png").read_bytes().startswith(b"\x89PNG")
+    assert modes == {0o700}
     assert not (tmp_path / "registry").exists()
     assert not list((tmp_path / "temporary").glob("sparkdl-replay-*"))
 

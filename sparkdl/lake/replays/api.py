@@ -5,10 +5,8 @@ from __future__ import annotations
 import copy
 import logging
 import os
-import posixpath
 import tempfile
 import time
-import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -68,13 +66,11 @@ def replay(
     partitions = list_partition_range(config, first, last, spark)
     if len(partitions) < 2:
         raise DataError(f"A replay needs at least two partitions; got only {partitions[0]}. Widen the range.")
-    folder = posixpath.join(tempfile.gettempdir(), f"sparkdl-replay-{uuid.uuid4().hex}")
-    registry = Registry.at(folder, "replay")
-    try:
-        config = _redirect_to(config, folder)
-        return score_runs(config, spark, _run_each(config, spark, partitions, registry), partitions[-1])
-    finally:
-        registry.files.delete(folder)
+    with tempfile.TemporaryDirectory(prefix="sparkdl-replay-") as folder:
+        url = f"file:{folder}"  # a plain path could mean the cluster's default file system
+        config = _redirect_to(config, url)
+        runs = _run_each(config, spark, partitions, Registry.at(url, "replay"))
+        return score_runs(config, spark, runs, partitions[-1])
 
 
 def _redirect_to(config: Config, folder: str) -> Config:
