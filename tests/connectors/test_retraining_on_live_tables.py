@@ -18,8 +18,6 @@ CATALOGS = {"delta": "default", "iceberg": "ice.db", "parquet": "default"}
 class CatalogTable:
     """A table that the test's own session writes."""
 
-    has_files = False
-
     def __init__(self, spark, kind):
         self.spark = spark
         self.kind = kind

@@ -94,7 +94,6 @@ class Folder:
     """Parquet files. Like the other lakes, it has `append`, `delete` for the person's rows, and `compact`."""
 
     keys = 'path = "lake"'
-    has_files = True
 
     def __init__(self, folder):
         self.path = folder / "lake"
@@ -128,12 +127,9 @@ class Folder:
 
 class Query(Folder):
     keys = 'path = "lake"\nsql = "SELECT * FROM {lake}"'
-    has_files = False
 
 
 class Delta:
-    has_files = True
-
     def __init__(self, folder, s3=None):
         self.deltalake = pytest.importorskip("deltalake")
         self.url = str(folder / "lake") if s3 is None else f"{s3.url}/lake"
@@ -155,8 +151,6 @@ class Delta:
 
 
 class Iceberg:
-    has_files = True
-
     def __init__(self, folder):
         self.sql = pytest.importorskip("pyiceberg.catalog.sql")
         self.folder = folder
@@ -258,7 +252,7 @@ def check_command(job, command, moment, action, *, may_conflict):
         assert job.list_versions()[-1] == job.registry.get_production_version().name == "000002"
         if action == "delete":
             assert job.list_holders() <= {*planned}
-        elif action == "compact" or job.lake.has_files:  # otherwise nothing shows that rows were only added
+        else:
             assert planned == ()
     else:
         stored = json.loads((job.folder / "result.json").read_text())

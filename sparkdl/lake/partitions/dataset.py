@@ -21,8 +21,9 @@ from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import ConfigError, ConflictError, DataError
+from sparkdl.lake.partitions.appends import find_appended_partitions
 from sparkdl.lake.partitions.invalid_rows import Files, locate_invalid_row
-from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest, parse_row_count
 from sparkdl.lake.partitions.rows import add_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
@@ -95,6 +96,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._cleanup = ExitStack()
         self._hashed_columns = tuple(sorted({*spec.required_columns} - {config.lake.partition}))
         self._fingerprints = defaultdict[str, dict[tuple[str, str], str]](dict)  # by prefix, partition value and digest
+        self._appends: dict[tuple[str, str, str], bool] = {}  # by partition value, digest and learned fingerprint
         self._last_read: tuple[Manifest, TrainingWindow] | None = None
 
     def list_partitions(self, until: str) -> Manifest:
@@ -104,7 +106,14 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._remember_fingerprints(trained_manifest)
         learned = {p.value: p.digest for p in trained_manifest.partitions}
         rewritten = {p.value for p in manifest.partitions if learned.get(p.value, p.digest) != p.digest}
-        return self._try_hash_partition_contents(manifest, rewritten, trained_manifest.columns)
+        now = self._try_hash_partition_contents(manifest, rewritten, trained_manifest.columns)
+        grown = {
+            p.value: p.fingerprint
+            for p in trained_manifest.partitions
+            if p.fingerprint and p.value in now and parse_row_count(now[p.value]) > parse_row_count(p.fingerprint)
+            if not (manifest.has_all_files and manifest.has_all_files(p))
+        }
+        return now | self._select_appended_partitions(manifest, trained_manifest, grown)
 
     def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
         if manifest.kind != trained_manifest.kind:  # a conversion is a rewrite of every partition
@@ -335,6 +344,22 @@ class LakeTable(AbstractContextManager["LakeTable"]):
                 empty = _Content(0, f"{prefix}0:0", "")
                 known |= {(value, digests[value]): contents.get(value, empty).fingerprint for value in unknown}
         return {value: known[value, digest] for value, digest in digests.items() if (value, digest) in known}
+
+    def _select_appended_partitions(
+        self, manifest: Manifest, trained: Manifest, grown: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Return the items of `grown`, a map from partitions to learned fingerprints, that have lost no row."""
+        states = {p.value: (p.value, p.digest, grown[p.value]) for p in manifest.partitions if p.value in grown}
+        if unknown := {value: grown[value] for value, state in states.items() if state not in self._appends}:
+            source = self._source
+            read = partial(source.read_uncached if isinstance(source, QuerySource) else source.read, values=unknown)
+            read_earlier = None if trained.version is None else partial(read, trained)
+            columns = trained.columns or self._hashed_columns
+            keys = self._config.data.spec.key
+            with guard_reads(source):
+                found = find_appended_partitions(read(manifest), read_earlier, self._lake, columns, keys, unknown)
+            self._appends |= {states[value]: value in found for value in unknown}
+        return {value: grown[value] for value, state in states.items() if self._appends[state]}
 
     def _build_partition_filter(self, values: Collection[str]) -> Column:
         return build_partition_filter(self._lake.partition, values, self._lake.type)

@@ -61,7 +61,10 @@ class RetrainingDataSource(Protocol):
         """
 
     def hash_rewritten_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> dict[str, str]:
-        """Return the present fingerprint of each learned partition whose files differ, over the learned columns."""
+        """Return the present fingerprint of each learned partition whose files differ, over the learned columns.
+
+        A partition that is shown to have only gained rows may get its learned fingerprint instead.
+        """
 
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
         """Check that each table partition has as many rows as the partition listing `manifest` records.

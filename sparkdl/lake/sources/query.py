@@ -150,7 +150,14 @@ class QuerySource:
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         df = self._select_rows_with_cache(manifest)
         self._unverified |= {p.value: p for p in manifest.partitions if p.value in values}
-        is_selected = expressions.build_partition_filter(self._lake.partition, values, manifest.type)
+        return self._select_partitions(df, values)
+
+    def read_uncached(self, manifest: Manifest, values: Collection[str]) -> DataFrame:
+        """Read partitions without the cache, which hides the rows' files. `verify_reads` does not cover these rows."""
+        return self._select_partitions(self._run_query(manifest), values)
+
+    def _select_partitions(self, df: DataFrame, values: Collection[str]) -> DataFrame:
+        is_selected = expressions.build_partition_filter(self._lake.partition, values, self._lake.type)
         return df.withColumn(self._lake.partition, self._cast_partition_column(df)).where(is_selected)
 
     def read_all(self, manifest: Manifest) -> DataFrame:
@@ -177,6 +184,10 @@ class QuerySource:
 
         Rows with a null or invalid partition value are kept, so that they can be reported.
         """
+        df = self._run_query(manifest)
+        return df.where(self._build_partition_range_filter(df, manifest))
+
+    def _run_query(self, manifest: Manifest) -> DataFrame:
         lake = self._lake
         sql = self._lake.sql
         assert manifest.until is not None
@@ -192,7 +203,7 @@ class QuerySource:
         except PySparkException as e:
             raise convert_catalog_error("lake.sql", e) from None
         require_columns_exactly_once((lake.partition,), df.columns)
-        return df.where(self._build_partition_range_filter(df, manifest))
+        return df
 
     def _read_table(self, manifest: Manifest) -> DataFrame:
         if self._base is not None:
