@@ -224,6 +224,25 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
     assert "Monitoring as of" in (folder / "registry/m/index.html").read_text()
 
 
+@pytest.mark.parametrize(("shift", "id_step"), [(1, 0), (-1, 1000)])
+def test_requests_of_utc_days_get_the_labels_of_local_days(project, spark, shift, id_step):
+    logged = []
+    for number in range(TRAINED, TRAINED + 3):
+        columns = draw(number)
+        project.score(number, columns | {"id": columns["id"] + id_step * number})
+        logged.append(pq.ParquetFile(project.folder / f"scored/day={day(number)}/part-0.parquet").read())
+    shutil.rmtree(project.folder / "scored")
+    # A quarter of the middle day's requests come from the neighboring local day.
+    rows = pa.concat_tables([logged[1][:300], logged[1 - shift][300:]])
+    write(project.folder / "scored", TRAINED + 1, rows.set_column(0, "id", rows["id"].cast("string")))
+    (file,) = project.folder.glob("scored/*/*")
+    file.rename(file.with_name(f"requests-{'0' * 32}.parquet"))
+    is_yes = np.concatenate([draw(TRAINED + 1)["y"][:300], draw(TRAINED + 1 - shift)["y"][300:]]) == "yes"
+    loss = -np.log(np.array(rows["probability"].to_pylist())[np.arange(400), is_yes.astype(int)]).mean()
+    observed = select_overall(project.monitor(TRAINED + 4, spark))[day(TRAINED + 1)]
+    assert (observed.labeled, observed.realized) == (400, pytest.approx(loss))
+
+
 def test_keys_labels_and_versions_that_do_not_fit(project, spark):
     number = TRAINED
     columns = draw(number)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Collection, Mapping, Sequence
 from functools import reduce
 from operator import and_
@@ -29,6 +30,7 @@ from sparkdl.lake.output.tables import convert_vector
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, add_partition_values
 from sparkdl.lake.sources.base import LakeSource
+from sparkdl.lake.sources.files import FileSource
 from sparkdl.versions import try_cast
 
 SCORED = "__scored"  # the partition of the predictions that a label is for
@@ -36,6 +38,7 @@ DISTANCE = "__distance"
 KEY = "__key_"
 ITEMS = "__items"
 FOUND = "__found"
+DAY = "__day"
 
 
 class ListedSource(NamedTuple):
@@ -50,6 +53,18 @@ class ListedSource(NamedTuple):
         rows = self.source.read(self.listing, values, columns={*columns, self.config.partition})
         rows = add_partition_values(match_columns(rows, columns), self.config)
         return rows.select(*(quote_column(name) for name in rows.columns if name in {*columns, PARTITION}))
+
+    def list_logged_days(self) -> set[str]:
+        """List the partitions that hold requests of one UTC day."""
+        if not isinstance(self.source, FileSource) or self.config.type != "date":
+            return set()
+        groups = self.source.group_files(str(self.listing.until))
+        return {value for value, files in groups.items() if any(is_request_log(file.name) for file in files)}
+
+
+def is_request_log(path: str) -> bool:
+    """Return whether a file is one that the server has written, or is writing."""
+    return posixpath.basename(path).lstrip(".").startswith("requests-")
 
 
 def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
@@ -138,6 +153,36 @@ def join_hits(rows: DataFrame, later: DataFrame, keys: Sequence[str], item: str,
     events = later.where(quote_column(item).isNotNull())
     chosen = events.groupBy(*names).agg(F.collect_set(try_cast(quote_column(item), kind)).alias(ITEMS))
     return _join_by_key(rows, chosen, keys).withColumn(LABEL + item, F.arrays_overlap(listed, ITEMS).cast("double"))
+
+
+def find_lake_days(
+    rows: DataFrame, lake: DataFrame, days: Mapping[str, Sequence[str]], keys: Sequence[str], features: Sequence[str]
+) -> DataFrame:
+    """Add DAY, the lake's partition that has each request's row, because the lake's days may be local ones.
+
+    `days` maps a UTC day to itself and its neighbors. Of the rows with the request's key, the one with the most equal
+    features wins. The request's own day wins a tie, and a neighbor needs half of the features.
+    """
+    shared = [f for f in lake.schema if f.name in features and f.name in rows.columns and f.name not in keys]
+    plain = [f for f in shared if isinstance(f.dataType, NumericType | StringType | BooleanType)]
+    inputs = F.struct(*(quote_column(f.name).alias(f"v{i}") for i, f in enumerate(plain)), F.lit(0).alias("none"))
+    counted = lake.groupBy(PARTITION, *map(quote_column, keys)).agg(
+        F.first(inputs).alias(FOUND), F.count("*").alias(DAY)
+    )
+    unique = counted.where(F.col(DAY) == 1).withColumn(DAY, F.col(PARTITION))
+    candidates = assign_outcomes(unique, days, keys, [FOUND, DAY])
+    # A request may lack a row or have several, so the candidates are gathered for each key and not for each request.
+    names = [SCORED, *(f"{KEY}{i}" for i in range(len(keys)))]
+    gathered = candidates.groupBy(*names).agg(F.collect_list(F.struct(FOUND, DAY, DISTANCE)).alias(ITEMS))
+
+    def rank(candidate: Column) -> Column:
+        own = (try_cast(quote_column(f.name), f.dataType) for f in plain)
+        equal = sum((each.eqNullSafe(candidate[FOUND][f"v{i}"]).cast("int") for i, each in enumerate(own)), F.lit(0))
+        is_possible = (2 * equal >= len(plain)) | (candidate[DAY] == F.col(PARTITION))
+        return F.when(is_possible, F.struct(equal.alias("equal"), -candidate[DISTANCE], candidate[DAY].alias(DAY)))
+
+    best = F.array_max(F.transform(ITEMS, rank)).getField(DAY)
+    return _join_by_key(rows, gathered, keys).withColumn(DAY, F.coalesce(best, PARTITION)).drop(*names, ITEMS)
 
 
 def require_columns(rows: DataFrame, names: Sequence[str], where: str, fix: str) -> None:

@@ -26,9 +26,11 @@ from sparkdl.lake.monitoring.outcomes import HitRate, OutcomeScorer
 from sparkdl.lake.monitoring.reference import VersionReference, create_label_scorer, load_references
 from sparkdl.lake.monitoring.result import Alert, MonitorResult, Observation
 from sparkdl.lake.monitoring.rows import (
+    DAY,
     ListedSource,
     add_prediction_values,
     assign_outcomes,
+    find_lake_days,
     join_hits,
     join_labels,
     mask_missing,
@@ -47,6 +49,7 @@ from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.nn import MAE
 from sparkdl.tasks.groups import collect
+from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.lifecycle import Outcome
 from sparkdl.tasks.registry import get_task
@@ -135,6 +138,7 @@ class MonitorRun:
         self._window = config.monitor.label_window or 0
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
         self._labeled = [value for value in labeled if value not in self._skipped]
+        self._logged_days = scored.list_logged_days() if self._keys and not isinstance(task, HistoryTask) else set()
 
     def update(self, state: MonitorState | None) -> tuple[MonitorState, list[str]]:
         """Measure the partitions that are new or have changed. Return the new state and those partitions."""
@@ -147,7 +151,8 @@ class MonitorRun:
         digests: dict[str, list[Any]] = {}
         ignored = self._list_ignored_partitions(state)
         for value, digest, *_ in self._scored.listing.partitions[-MAX_PARTITIONS:]:
-            labels = {source: lake_digests[source] for source in self._list_label_sources(value)}
+            days = self._list_lake_days(value)
+            labels = {source: lake_digests[source] for day in days for source in self._list_label_sources(day)}
             marked = digest + IGNORED if value in ignored else digest
             if not state.is_current(value, marked, labels, self._skipped):
                 digests[value] = [marked, labels]
@@ -212,6 +217,11 @@ class MonitorRun:
         start = bisect_right(self._labeled, self._to_key(value), key=self._to_key)
         return self._labeled[start : start + self._window]
 
+    def _list_lake_days(self, value: str) -> list[str]:
+        """List a partition and, if it is a UTC day of requests, the neighbors that overlap it in other time zones."""
+        shifts = (-1, 1) if value in self._logged_days else ()
+        return [value, *(str(self._to_key(value) + timedelta(days=shift)) for shift in shifts)]
+
     def _list_label_sources(self, value: str) -> list[str]:
         """List the lake's partitions that may hold the labels of a partition, nearest first."""
         if not self._keys:
@@ -244,7 +254,8 @@ class MonitorRun:
         return measure_rows(rows, references, slices, self._config.data.spec.missing)
 
     def _add_labels(self, rows: DataFrame, values: Sequence[str], ignored: Collection[str]) -> DataFrame:
-        sources = {value: own for value in values if (own := self._list_label_sources(value))}
+        days = {value: self._list_lake_days(value) for value in values}
+        sources = {day: own for value in values for day in days[value] if (own := self._list_label_sources(day))}
         if self._has_own_labels(rows) and (sources or not self._keys):
             rows = mask_missing(parse_numbers(rows, self._numeric_labels), self._labels, self._markers)
             rows = use_own_labels(rows, self._labels, ignored)
@@ -252,7 +263,14 @@ class MonitorRun:
             return rows
         partitions = sorted({value for own in sources.values() for value in own}, key=self._to_key)
         outcomes = mask_missing(self._read_outcomes(partitions), self._labels, self._markers)
-        return self._join_outcomes(rows, assign_outcomes(outcomes, sources, self._keys, self._labels))
+        later = assign_outcomes(outcomes, sources, self._keys, self._labels)
+        listed = {day for own in days.values() for day in own} & {*self._lake.listing.partition_values}
+        if self._logged_days.isdisjoint(values) or not listed:
+            return self._join_outcomes(rows, later)
+        features = self._config.data.spec.features
+        rows = find_lake_days(rows, self._lake.read(listed, {*self._keys, *features}), days, self._keys, features)
+        swap = {PARTITION: F.col(DAY), DAY: F.col(PARTITION)}
+        return self._join_outcomes(rows.withColumns(swap), later).withColumns(swap)
 
     def _has_own_labels(self, rows: DataFrame) -> bool:
         # With a delay, the labels that the rows had when they were scored may be incomplete.

@@ -69,11 +69,11 @@ class FileSource:
         self._pinned = set[LakeFile]()
 
     def list_partitions(self, until: str) -> Manifest:
-        return build_listing("files", self._lake, until, self._group_by_partition(until))
+        return build_listing("files", self._lake, until, self.group_files(until))
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
-        groups = self._group_by_partition(manifest.until)
+        groups = self.group_files(manifest.until)
         files = select_unchanged_files(manifest, values, groups, self._root)
         return self._read_files(files)
 
@@ -81,7 +81,7 @@ class FileSource:
         assert manifest.until is not None
         files = self._list_files()
         if files and all(self._lake.partition in folders for folders, _ in files):
-            listed = [file for members in self._group_by_partition(manifest.until).values() for file in members]
+            listed = [file for members in self.group_files(manifest.until).values() for file in members]
             return self._read_files(listed)
         return self._read_files([file for _, file in files])
 
@@ -90,7 +90,7 @@ class FileSource:
     ) -> tuple[list[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]:
         """Return the files of a partition, and a function that reads a subset of those files."""
         assert manifest.until is not None
-        return self._group_by_partition(manifest.until)[value], self._read_files
+        return self.group_files(manifest.until)[value], self._read_files
 
     def count_rows(self, manifest: Manifest, values: Collection[str]) -> dict[str, int]:
         """Return each table partition's row count from its Parquet footers, independently of Spark.
@@ -106,7 +106,7 @@ class FileSource:
             return {}
         assert manifest.until is not None
         root = Path(to_local_path(self._root))
-        groups = self._group_by_partition(manifest.until)
+        groups = self.group_files(manifest.until)
         try:
             return {value: sum(pq.read_metadata(root / f.name).num_rows for f in groups[value]) for value in values}
         except (OSError, pa.ArrowException):  # for example, encrypted footers that only Spark can read
@@ -126,7 +126,8 @@ class FileSource:
             self._listed = [(parse_partition_values(file.name, Path()), file) for file in listed]
         return self._listed
 
-    def _group_by_partition(self, until: str) -> dict[str, list[LakeFile]]:
+    def group_files(self, until: str) -> dict[str, list[LakeFile]]:
+        """Return the files of each partition up to `until`."""
         name = self._lake.partition
         files = self._list_files()
         for folders, file in files:
