@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from sparkdl._compat import translate_deprecated_key
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError
 from sparkdl.lake import Erasure, erase
+from sparkdl.lake.erasure.api import IncompleteErasureError, require_complete
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -26,7 +27,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--reason", default="rows were deleted from the lake", help="text for the registry's log")
     parser.add_argument("--as-of", metavar="PARTITION", help="last partition to train on (default: production's)")
     parser.add_argument("--all", action="store_true", help="delete every existing version")
-    parser.add_argument("--accept-worse", action="store_true", help="promote a replacement even if it is much worse")
+    parser.add_argument("--accept-worse", action="store_true", help="promote a much worse or unchecked replacement")
+    parser.add_argument("--accept-weights", action="store_true", help="model.weights has not learned the rows")
+    parser.add_argument("--accept-left", action="store_true", help="the predictions that are left are other people's")
     parser.add_argument(
         "--use-current",
         action="append",
@@ -35,7 +38,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         help="take this section or key from the file instead of the production version",
     )
     parser.add_argument(
-        "--mask", action="append", default=[], metavar="TEXT", help="also remove this name or id from the log's reasons"
+        "--mask", action="append", default=[], metavar="TEXT", help="the person's id or name, to find and remove"
     )
     add_config_options(parser)
     add_master_option(parser)
@@ -54,41 +57,37 @@ def run(args: argparse.Namespace) -> int:
         return True
 
     overridden = [translate_deprecated_key(assignment.partition("=")[0].replace(" ", "")) for assignment in args.set]
-    result = erase(
-        config,
-        confirm=False if args.dry_run else confirm,
-        reason=args.reason,
-        as_of=args.as_of,
-        all_versions=args.all,
-        accept_worse=args.accept_worse,
-        use_current=[*args.use_current, *overridden],
-        mask=args.mask,
-        spark=spark,
-    )
+    try:
+        result = erase(
+            config,
+            confirm=False if args.dry_run else confirm,
+            reason=args.reason,
+            as_of=args.as_of,
+            all_versions=args.all,
+            accept_worse=args.accept_worse,
+            use_current=[*args.use_current, *overridden],
+            mask=args.mask,
+            accept_weights=args.accept_weights,
+            accept_left=args.accept_left,
+            spark=spark,
+        )
+    except IncompleteErasureError as e:
+        if e.erasure.replacement is not None:
+            print(e.erasure.replacement)
+        raise
     if result.is_empty or args.dry_run:
         print(result)
     if result.replacement is not None:
         print(result.replacement)
-    _require_complete(result)
+    if args.dry_run:
+        require_complete(result, accept_left=True)
     if result.is_done and not args.mask:
         print("To check that an id is gone, and to remove it from the reasons in the log, pass --mask ID.")
     if result.is_done:
         finding = "" if result.versions else "No version was deleted, because none has learned a lost row. "
-        print(f"The erasure is complete. {finding}Stored predictions and request logs are unchanged.")
+        searched = ", ".join(result.predictions) or "none, because no folder or table is known"
+        print(f"The erasure is complete. {finding}Stored predictions and request logs searched: {searched}.")
     return 0
-
-
-def _require_complete(result: Erasure) -> None:
-    if result.known_to:
-        raise DataError(
-            f"The erasure is incomplete: a text of --mask is still a category of {', '.join(result.known_to)}. Delete "
-            "its rows from every partition of the lake, and repeat the erasure."
-        )
-    if result.quoted_by:
-        raise DataError(
-            f"The erasure is incomplete: the lake.sql of {', '.join(result.quoted_by)} names an erased value. Delete "
-            "its rows from the source, then remove the value from the query, and repeat the erasure with --all."
-        )
 
 
 def _ask(question: str) -> str:

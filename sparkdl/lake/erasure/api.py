@@ -1,7 +1,7 @@
 """The entry point of an erasure, and the order of its steps.
 
-The replacement is trained first, with the production version's settings. Messages are then removed from the remaining
-files, and the versions are deleted last.
+The replacement is trained first, with the production version's settings. Stored predictions are cleaned next, then the
+messages in the registry's files, and the versions are deleted last.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from functools import partial
 from pyspark.sql import SparkSession
 
 from sparkdl.config import Config
-from sparkdl.errors import ConfigError, ConflictError
+from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.api import (
     load_retraining_config,
     open_lake_and_registry,
@@ -23,6 +23,7 @@ from sparkdl.lake.api import (
     use_registered_base,
 )
 from sparkdl.lake.erasure.plan import Erasure, plan_erasure
+from sparkdl.lake.erasure.predictions import Findings, search_predictions
 from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories
 from sparkdl.lake.erasure.remains import find_quoting_queries, find_versions_with_categories, record_quoting_queries
 from sparkdl.lake.erasure.replacement import Replacement, replace_production
@@ -38,6 +39,12 @@ class ChangedPlanError(ConflictError, ConfigError):
     """The list of versions to erase changed after the user confirmed it. The exit code is that of `ConflictError`."""
 
 
+class IncompleteErasureError(DataError):
+    """Something may still hold the rows. `erasure` tells what has been deleted."""
+
+    erasure: Erasure
+
+
 def erase(
     config: Config | str | os.PathLike[str],
     *,
@@ -48,13 +55,15 @@ def erase(
     accept_worse: bool = False,
     use_current: Collection[str] = (),
     mask: Collection[str] = (),
+    accept_weights: bool = False,
+    accept_left: bool = False,
     spark: SparkSession | None = None,
 ) -> Erasure:
     """Delete the versions that may hold rows which the lake no longer has, and replace the production version.
 
     Delete the rows from the lake first. The replacement repeats the latest runs of the production version with that
-    version's settings, and is promoted even if production is pinned. Stored predictions and request logs are not
-    changed. After a crash, call the function again.
+    version's settings, and is promoted even if production is pinned. The person's rows are also deleted from the stored
+    predictions and request logs, as far as they can be identified. After a crash, call the function again.
 
     Up to 8 runs are repeated, or up to 16 with a label delay. The first of them trains from scratch.
 
@@ -64,22 +73,26 @@ def erase(
         reason: Text for the registry's log. It should not name the person whose rows are erased.
         as_of: Last partition to train the replacement on. Defaults to that of the production version.
         all_versions: Whether to delete every existing version, even those that are shown to be free of such rows.
-        accept_worse: Whether to proceed if the replacement is much worse than production on the latest rows.
+        accept_worse: Whether to proceed if the replacement is much worse than production on the latest rows, or cannot
+            be compared with it.
         use_current: Sections or keys, such as "data.features", that the replacement takes from `config` instead of
             the production version.
-        mask: Texts, such as a name, to remove from the reasons in the registry's log. The categories that only the
-            deleted versions knew are always removed.
+        mask: Texts that name the person, such as an id. They identify the person's stored predictions, and are removed
+            from the reasons in the registry's log, like the categories that only the deleted versions knew.
+        accept_weights: Confirms that `model.weights`, from which the replacement starts, has not learned the rows.
+        accept_left: Confirms that the stored predictions which the result's `left` names are other people's.
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
-        The list of what is deleted, and whether it has been. If the result's `quoted_by` or `known_to` is not empty,
-        the erasure is incomplete.
+        The list of what is deleted, and whether it has been.
 
     Raises:
-        ConfigError: If the configuration is invalid, no version is in production, or a run holds the registry's lock.
+        ConfigError: If the configuration is invalid, no version is in production, a run holds the registry's lock, or
+            `model.weights` is not accepted.
         ConflictError: If the list has changed since it was confirmed, or another writer has replaced or removed data
             that was read. Nothing is deleted. Repeat the call.
         DataError: If the replacement cannot be trained on the remaining rows, or is much worse. Nothing is deleted.
+            Also if a confirmed erasure is incomplete. The message then names what is left.
         TrainingError: If training fails. Nothing is deleted.
     """
     config = load_retraining_config(config)
@@ -88,7 +101,7 @@ def erase(
     spark = spark or SparkSession.builder.getOrCreate()
     config = use_registered_base(config)
     with open_lake_and_registry(config, spark, "erase rows from the model") as (_, registry):
-        return erase_lost_rows(
+        result = erase_lost_rows(
             config,
             registry,
             partial(LakeTable, spark=spark),
@@ -99,7 +112,33 @@ def erase(
             accept_worse=accept_worse,
             use_current=[use_current] if isinstance(use_current, str) else use_current,
             mask=[mask] if isinstance(mask, str) else mask,
+            accept_weights=accept_weights,
+            search=partial(search_predictions, config, registry, spark),
         )
+    if confirm and (result.is_done or result.is_empty):
+        require_complete(result, accept_left)
+    return result
+
+
+def require_complete(result: Erasure, accept_left: bool = False) -> None:
+    """Raise IncompleteErasureError if a remaining version or a stored file may hold the person."""
+    remains = []
+    if result.known_to:
+        remains.append(
+            f"a text of --mask is still a category of {', '.join(result.known_to)}. Delete its rows from every "
+            "partition of the lake, and repeat the erasure."
+        )
+    if result.quoted_by:
+        remains.append(
+            f"the lake.sql of {', '.join(result.quoted_by)} names an erased value. Delete its rows from the source, "
+            "then remove the value from the query, and repeat the erasure with --all."
+        )
+    if result.left and not accept_left:
+        remains += [*result.left, "If these rows are other people's, pass --accept-left (accept_left=True in Python)."]
+    if remains:
+        error = IncompleteErasureError("The erasure is incomplete: " + "\n".join(remains))
+        error.erasure = result
+        raise error
 
 
 def erase_lost_rows(
@@ -114,8 +153,13 @@ def erase_lost_rows(
     accept_worse: bool = False,
     use_current: Collection[str] = (),
     mask: Collection[str] = (),
+    accept_weights: bool = False,
+    search: Callable[[Collection[str], bool], Findings] = lambda texts, deletes: Findings(),
 ) -> Erasure:
-    """Plan an erasure and, once it is confirmed, carry it out. See `erase` for the arguments."""
+    """Plan an erasure and, once it is confirmed, carry it out.
+
+    `search` is `search_predictions` without its first arguments. See `erase` for the others.
+    """
     assert config.registry is not None
     quotes = QuoteRemover(registry, (), {text.strip() for text in mask} - {""})
     reason = quotes.mask(reason)
@@ -123,9 +167,17 @@ def erase_lost_rows(
     def make_plan() -> tuple[Erasure, Replacement | None]:
         with open_lake(config) as lake, guard_reads(lake):
             plan, replacement = plan_erasure(config, registry, lake, as_of, all_versions, use_current)
+        if confirm and not accept_weights and replacement is not None and replacement.config.model.weights is not None:
+            raise ConfigError(
+                f"The replacement would start from model.weights = {replacement.config.model.weights}, which may have "
+                "learned the rows. If it has not, pass --accept-weights (accept_weights=True in Python). Otherwise "
+                "change or remove that key, and pass --use-current model.weights."
+            )
         return replace(plan, has_quotes=quotes.has_work()), replacement
 
     listed, _ = make_plan()
+    findings = search(quotes.texts, False)
+    listed = _add_findings(listed, findings)
     if not confirm:
         return _add_remains(listed, quotes) if listed.is_empty else listed
     # The lock comes after the question, which must not block the scheduled runs.
@@ -134,6 +186,7 @@ def erase_lost_rows(
     # Even an empty list needs the lock, because a run may be about to publish rows that the lake has lost.
     with registry.lock() as lock:
         plan, replacement = make_plan()
+        plan = _add_findings(plan, findings)
         if plan.is_empty:
             return _add_remains(plan, quotes)
         if callable(confirm) and plan != listed:
@@ -146,10 +199,15 @@ def erase_lost_rows(
             if replacement is not None:
                 with open_lake(replacement.config) as lake:
                     result = replace_production(replacement, registry, lake, lock, reason, accept_worse)
+            plan = _add_findings(plan, search(quotes.texts, True))
             _delete(plan, registry, config.registry.mlflow, reason, quotes.texts)
         finally:
             maintain_registry(config.registry, registry, prunes=False)
     return _add_remains(replace(plan, is_done=True, replacement=result), quotes)
+
+
+def _add_findings(plan: Erasure, findings: Findings) -> Erasure:
+    return replace(plan, predictions=findings.rows, drafts=tuple(findings.drafts), left=tuple(findings.left))
 
 
 def _add_remains(result: Erasure, quotes: QuoteRemover) -> Erasure:

@@ -41,6 +41,9 @@ class Erasure:
         has_quotes: Whether there are checkpoints, results of the monitor or messages, which may quote the rows.
         quoted_by: After the erasure, the remaining versions whose `lake.sql` names an erased value.
         known_to: After the erasure, the remaining versions that have a text of `mask` as a category.
+        predictions: The number of rows to delete, for each folder or table of predictions or requests that is searched.
+        drafts: The folders of unfinished scoring jobs. The erasure deletes the stale ones, or names them in `left`.
+        left: One sentence for each kind of stored file that may hold the rows, and that the erasure does not clean.
     """
 
     partitions: tuple[str, ...]
@@ -56,11 +59,15 @@ class Erasure:
     has_quotes: bool = field(default=False, kw_only=True)
     quoted_by: tuple[str, ...] = field(default=(), kw_only=True)
     known_to: tuple[str, ...] = field(default=(), kw_only=True)
+    predictions: Mapping[str, int] = field(default_factory=dict, kw_only=True, compare=False)
+    drafts: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
+    left: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
 
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to delete."""
-        return not (self.versions or self.mlflow_versions or self.run_records or self.has_quotes)
+        has_rows = self.drafts or any(self.predictions.values())
+        return not (self.versions or self.mlflow_versions or self.run_records or self.has_quotes or has_rows)
 
     def __str__(self) -> str:
         lines = []
@@ -82,12 +89,14 @@ class Erasure:
             lines.append(f"Delete versions {', '.join(self.versions)}.")
         if self.mlflow_versions:
             lines.append(f"Delete MLflow's versions {', '.join(self.mlflow_versions)}, with their files and runs.")
+        lines += [f"Delete {rows:,} stored predictions in {path}." for path, rows in self.predictions.items() if rows]
+        lines += [f"Clean up after the unfinished job in {path}." for path in self.drafts]
         if not self.is_empty:
             lines.append(
                 "Delete the checkpoints, the monitor's cache, and the messages in the run records, in "
                 "the log and in the remaining versions, with their reports."
             )
-        return "\n".join(lines)
+        return "\n".join([*lines, *self.left])
 
 
 def plan_erasure(
@@ -138,6 +147,8 @@ def plan_erasure(
     restored, differences = restore_config(config, production, use_current)
     replacement = plan_replacement(restored, registry, production, listing, as_of)
     differences += replacement.differences
+    if replacement.config.model.weights is not None:
+        differences.append(f"Start from model.weights, which is not erased: {replacement.config.model.weights}.")
     if (release := production.about["software"]["sparkdl"]) != sparkdl.__version__:
         differences.append(f"Use the defaults of sparkdl {sparkdl.__version__}, where production had {release}.")
     quarantined = sorted({entry.partition for entry in registry.read_status().quarantine}, key=to_key)

@@ -6,7 +6,6 @@ repeated, in a scratch registry: the first from scratch, and each other from the
 
 from __future__ import annotations
 
-import logging
 import math
 import posixpath
 from collections import Counter
@@ -32,10 +31,9 @@ from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import stringify_non_finite
 
-log = logging.getLogger(__name__)
-
 COMPARED_PARTITIONS = 3  # the latest ones; older ones would favor a model that has missed a change
 MAX_CONTRAST_LOSS = 0.1  # of an anomaly detector's AUC
+ACCEPT_WORSE = "To promote it nevertheless, repeat the erasure with --accept-worse (accept_worse=True in Python)."
 
 
 @dataclass(frozen=True)
@@ -106,7 +104,7 @@ def replace_production(
     """Train the replacement, compare it with the production version, and promote it. The caller holds the `lock`.
 
     Raises:
-        DataError: If it cannot be trained or promoted, or is much worse without `accept_worse`.
+        DataError: If it cannot be trained or promoted, or is much worse or not comparable without `accept_worse`.
     """
     run = RetrainRun(plan.config, registry, lake, plan.cutoffs[-1], False, True)
     scratch = Registry(registry.files, posixpath.join(registry.root, WORK), "erasure")
@@ -183,7 +181,11 @@ def _compare_with_production(
     except ConflictError:
         raise
     except (ConfigError, DataError, ModelFormatError) as e:  # no held-out rows, other columns or a damaged version
-        log.warning("The replacement cannot be compared with version %s: %s", plan.production.name, e)
+        if not accept_worse:
+            raise DataError(
+                f"Nothing was deleted, because the replacement cannot be compared with version {plan.production.name}: "
+                f"{e} {ACCEPT_WORSE}"
+            ) from e
         own = draft.metadata["evaluation"]
         evaluation = {"metric": own["metric"], "score": own["score"] | {"champion": None}, "reasons": []}
         return {"evaluation": evaluation, "told": "It could not be compared with production"}
@@ -191,8 +193,7 @@ def _compare_with_production(
     if not accept_worse and _is_much_worse(evidence, recent[-1]):
         raise DataError(
             f"Nothing was deleted, because the replacement is much worse than version {plan.production.name} on the "
-            f"latest rows: {verdict}. To promote it nevertheless, repeat the erasure with --accept-worse "
-            "(accept_worse=True in Python)."
+            f"latest rows: {verdict}. {ACCEPT_WORSE}"
         )
     return {"evaluation": verdict.to_json(), "told": str(verdict)}
 

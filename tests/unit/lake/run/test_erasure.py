@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl.cli.commands.erase import _require_complete
 from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.erasure.api import require_complete
 from sparkdl.lake.monitoring.store import MonitorStore
 from sparkdl.lake.registry.run_records import read_all_run_records
 from sparkdl.storage.files import make_temporary_path
@@ -238,7 +238,7 @@ def test_a_query_that_names_the_erased_id_is_reported(job):
     job.run(5)
     assert job.erase().quoted_by == ("000004", "000005")
     with pytest.raises(DataError, match=r"incomplete: the lake\.sql of 000004, 000005"):
-        _require_complete(job.erase())
+        require_complete(job.erase())
     del job.sections["lake"]
     assert not job.erase(all_versions=True).quoted_by
     assert not list(Path(job.registry.root).glob("quoting*"))
@@ -248,7 +248,7 @@ def test_a_masked_id_that_the_lake_still_has_leaves_the_erasure_incomplete(job):
     job.registry.pin("complaint_C99417, c99417 and C99417-2, but not C994170")
     for _ in range(2):
         with pytest.raises(DataError, match="still a category of 000002, 000003"):
-            _require_complete(job.erase(mask=["person-3-2.", "C99417", "erased"]))
+            require_complete(job.erase(mask=["person-3-2.", "C99417", "erased"]))
     assert job.registry.read_status().pin.reason == "complaint_[erased], [erased] and [erased]-2, but not C994170"
     job.lake.delete_person(3)
     assert not job.erase(mask=["person-3-2."]).known_to
@@ -332,6 +332,26 @@ def test_a_much_worse_replacement_needs_its_own_confirmation(tmp_path):
     assert (list_versions(job), len(read_all_run_records(job.registry))) == ([1], 1)
     job.erase(use_current=["optimizer.lr"], accept_worse=True)
     assert list_versions(job) == [2]
+
+
+def test_a_replacement_that_cannot_be_compared_needs_its_own_confirmation(job):
+    job.lake.delete_person(3)
+    Path(job.registry.version(3).model_path, "weights.safetensors").write_text("damaged")
+    with pytest.raises(DataError, match=r"cannot be compared with version 000003.*--accept-worse"):
+        job.erase()
+    assert list_versions(job) == [1, 2, 3]
+    assert job.erase(accept_worse=True).versions == ("000002", "000003")
+
+
+def test_initial_weights_need_their_own_confirmation(job, tmp_path):
+    weights = shutil.copytree(job.registry.version(1).model_path, tmp_path / "weights")
+    job.sections["model"] = job.sections["model"] | {"weights": str(weights)}
+    job.lake.delete_person(3)
+    assert "Start from model.weights" in str(job.erase(confirm=False, use_current=["model.weights"]))
+    with pytest.raises(ConfigError, match="--accept-weights"):
+        job.erase(use_current=["model.weights"])
+    assert list_versions(job) == [1, 2, 3]
+    assert job.erase(use_current=["model.weights"], accept_weights=True, accept_worse=True).is_done
 
 
 def test_an_acknowledgement_lasts_until_the_next_deletion_and_hides_nothing_from_an_erasure(job):
