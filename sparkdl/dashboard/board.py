@@ -13,7 +13,7 @@ from typing import Any
 from sparkdl._security import get_security
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
-from sparkdl.dashboard.server import LOOPBACK, DashboardHttpServer, ResponseBody
+from sparkdl.dashboard.server import DashboardHttpServer, ResponseBody
 
 log = logging.getLogger(__name__)
 
@@ -21,6 +21,7 @@ MAX_FITS = 200  # beyond this, the oldest finished fits are dropped
 CACHE_S = 0.3
 MAX_DIFFERENCES = 6  # hyperparameter columns in the comparison table
 LOCAL = "127.0.0.1"
+LOOPBACK = (LOCAL, "::1", "localhost")
 
 
 class DashboardRegistry:
@@ -34,10 +35,7 @@ class DashboardRegistry:
 
     def add(self, fit: Collector) -> None:
         """Add a training run to the dashboard, dropping the oldest finished runs if there are too many."""
-        is_guarded = bool(get_security().ui_guard)
         with self._lock:
-            for server in filter(None, self._servers.values()):  # they may be older than the Spark session
-                server.requires_token |= is_guarded
             self.fits[fit.number] = fit
             for number, old in [*self.fits.items()]:
                 if len(self.fits) > MAX_FITS and old.has_ended:
@@ -51,7 +49,7 @@ class DashboardRegistry:
     def serve(self, host: str = LOCAL, port: int = 0) -> tuple[str, bool]:
         """Start a server on this address unless one is running. If the port is in use, pick a free one.
 
-        If Spark's UI is protected, the server listens only on localhost and requires its token there too.
+        If Spark's UI is protected, the server listens only on localhost.
 
         Returns:
             The dashboard URL ("" if no port could be opened), and whether this is the first call for the address.
@@ -67,14 +65,14 @@ class DashboardRegistry:
         with self._lock:
             new = (host, port) not in self._servers
             if new:
-                self._servers[host, port] = self._start_server(host, port, bool(guard))
+                self._servers[host, port] = self._start_server(host, port)
             server = self._servers[host, port]
         return "" if server is None else server.url, new
 
-    def _start_server(self, host: str, port: int, requires_token: bool) -> DashboardHttpServer | None:
+    def _start_server(self, host: str, port: int) -> DashboardHttpServer | None:
         for candidate in dict.fromkeys((port, 0)):
             try:
-                return DashboardHttpServer(host, candidate, self._route_request, requires_token=requires_token)
+                return DashboardHttpServer(host, candidate, self._route_request)
             except OSError as e:
                 log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None

@@ -18,7 +18,6 @@ MAX_REQUEST = 16_384  # bytes
 REQUEST_TIMEOUT_S = 10.0
 RESPONSE_TIMEOUT_S = 60.0
 CHUNK_BYTES = 1 << 16  # writing in chunks avoids buffering the whole response for each client
-LOOPBACK = ("127.0.0.1", "::1", "localhost")
 HEAD = (
     "HTTP/1.1 {status}\r\nContent-Type: {kind}; charset=utf-8\r\nContent-Length: {length}\r\nConnection: close\r\n"
     "Cache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\r\n"
@@ -40,17 +39,15 @@ class DashboardHttpServer:
 
     The callback `find(path, query)` supplies the body of each response.
 
-    Requests must carry `token` in the query unless the server listens on loopback and the Host header names loopback.
-    Checking the header prevents DNS rebinding. Setting `requires_token` removes that exception.
+    Every request must carry `token` in its query, because all accounts on a host can reach its loopback ports.
 
     Raises:
         OSError: If the address cannot be bound.
     """
 
-    def __init__(self, host: str, port: int, find: Find, *, requires_token: bool = False) -> None:
+    def __init__(self, host: str, port: int, find: Find) -> None:
         self.host = host
         self.token = secrets.token_urlsafe(16)
-        self.requires_token = requires_token
         self._find = find
         self._open: dict[asyncio.Task[None], None] = {}  # the oldest one first
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -60,9 +57,7 @@ class DashboardHttpServer:
 
     @property
     def url(self) -> str:
-        """The URL to open in a browser, including the token if one is required."""
-        if self.host in LOOPBACK and not self.requires_token:
-            return f"http://{_bracket_ipv6_host(self.host)}:{self.port}/"
+        """The URL to open in a browser, including the token."""
         name = socket.gethostname() if self.host in ("", "0.0.0.0", "::") else _bracket_ipv6_host(self.host)
         return f"http://{name}:{self.port}/?token={self.token}"
 
@@ -100,14 +95,13 @@ class DashboardHttpServer:
             writer.transport.abort()  # discard unsent data
 
     def _build_response(self, request: str) -> tuple[str, ResponseBody]:
-        line, *headers = request.split("\r\n")
+        line = request.partition("\r\n")[0]
         method, target, *_ = [*line.split(" "), "", ""]
         if method != "GET":
             return "405 Method Not Allowed", _build_text_response("Only GET requests are supported.")
         parsed = urlsplit(target)
         query = {name: values[0] for name, values in parse_qs(parsed.query).items()}
-        authorized = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
-        if not (authorized or (not self.requires_token and self._is_loopback_request(headers))):
+        if not secrets.compare_digest(query.get("token", "").encode(), self.token.encode()):
             refusal = _build_text_response("Missing or invalid token. Use the full URL that the job printed.")
             return "403 Forbidden", refusal
         try:
@@ -116,11 +110,6 @@ class DashboardHttpServer:
             log.info("could not render %s: %s", parsed.path, e)
             return "500 Internal Server Error", _build_text_response("The page could not be rendered.")
         return ("404 Not Found", _build_text_response("Not found.")) if answer is None else ("200 OK", answer)
-
-    def _is_loopback_request(self, headers: list[str]) -> bool:
-        """Return whether both the listening address and the Host header are loopback."""
-        name = next((h[5:].strip() for h in headers if h[:5].lower() == "host:"), "")
-        return self.host in LOOPBACK and (urlsplit(f"//{name}").hostname or "localhost") in LOOPBACK
 
 
 async def _send_response(writer: asyncio.StreamWriter, status: str, content: ResponseBody) -> None:

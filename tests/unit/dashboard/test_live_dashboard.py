@@ -39,7 +39,7 @@ def fetch_record(out: io.StringIO) -> dict[str, Any]:
     (url,) = re.findall(r"^dashboard: (http://\S+)$", out.getvalue(), re.MULTILINE)
     with urlopen(url, timeout=60) as response:
         assert b"<!doctype html>" in response.read()
-    with urlopen(f"{url}data", timeout=60) as response:
+    with urlopen(url.replace("/?", "/data?"), timeout=60) as response:
         return json.loads(response.read())["fits"][0]  # type: ignore[no-any-return]
 
 
@@ -124,7 +124,7 @@ def test_invalid_data_is_shown_as_a_failed_fit(board: DashboardRegistry) -> None
 def test_busy_port_falls_back_to_a_free_one(board: DashboardRegistry, caplog: pytest.LogCaptureFixture) -> None:
     first, _ = board.serve("127.0.0.1", 0)
     assert board.serve("127.0.0.1", 0) == (first, False)
-    port = int(first.rstrip("/").rpartition(":")[2])
+    port = int(first.partition("/?")[0].rpartition(":")[2])
     second, new = board.serve("127.0.0.1", port)
     assert new
     assert second not in ("", first)

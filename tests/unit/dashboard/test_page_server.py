@@ -24,6 +24,7 @@ def server() -> DashboardHttpServer:
 
 
 def get(server: DashboardHttpServer, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes]:
+    path = path if "?" in path else f"{path}?token={server.token}"
     connection = HTTPConnection("127.0.0.1", server.port, timeout=60)
     try:
         connection.request(method, path, headers=headers)
@@ -34,26 +35,25 @@ def get(server: DashboardHttpServer, path: str, method: str = "GET", **headers: 
 
 
 def test_status_codes_depend_on_path_and_method(server: DashboardHttpServer) -> None:
-    assert server.url == f"http://127.0.0.1:{server.port}/"
+    assert server.url == f"http://127.0.0.1:{server.port}/?token={server.token}"
     assert get(server, "/") == (200, b"hello")
-    assert get(server, "/?x=1") == (200, b"hello")
+    assert get(server, f"/?x=1&token={server.token}") == (200, b"hello")
     assert get(server, "/large") == (200, BODY)
     assert get(server, "/other")[0] == 404
     assert get(server, "/broken")[0] == 500
     assert get(server, "/", "POST")[0] == 405
 
 
-def test_foreign_host_header_requires_the_token(server: DashboardHttpServer) -> None:
-    assert get(server, "/", Host="localhost:1")[0] == 200
-    assert get(server, "/", Host="attacker.example")[0] == 403
-    assert get(server, "/?token=wrong", Host="attacker.example")[0] == 403
+def test_loopback_requires_the_token(server: DashboardHttpServer) -> None:
+    for path in ("/?", "/large?x=1", "/other?token=", "/?token=wrong"):
+        assert get(server, path)[0] == get(server, path, Host="localhost")[0] == 403
     assert get(server, f"/?token={server.token}", Host="hub.example")[0] == 200  # as through a proxy
 
 
 def test_public_address_always_requires_the_token() -> None:
     server = DashboardHttpServer("0.0.0.0", 0, find)
     assert server.url == f"http://{socket.gethostname()}:{server.port}/?token={server.token}"
-    assert get(server, "/", Host="localhost")[0] == 403
+    assert get(server, "/?", Host="localhost")[0] == 403
     assert get(server, f"/?token={server.token}") == (200, b"hello")
 
 
@@ -73,7 +73,7 @@ def test_idle_clients_do_not_block_requests_or_start_threads(server: DashboardHt
 
 
 def test_server_survives_malformed_requests(server: DashboardHttpServer) -> None:
-    end = b" HTTP/1.1\r\n\r\n"
+    end = f"?token={server.token} HTTP/1.1\r\n\r\n".encode()
     for text in (b"", b"\r\n\r\n", b"GET", b"GET /large" + end, b"\xff" * 40_000, b"GET //[" + end):
         with socket.create_connection(("127.0.0.1", server.port)) as client:
             client.sendall(text)
@@ -83,7 +83,7 @@ def test_server_survives_malformed_requests(server: DashboardHttpServer) -> None
 def test_stalled_client_is_disconnected(monkeypatch: pytest.MonkeyPatch, server: DashboardHttpServer) -> None:
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 0.2)
     with socket.create_connection(("127.0.0.1", server.port)) as client:
-        client.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        client.sendall(f"GET /large?token={server.token} HTTP/1.1\r\n\r\n".encode())
         client.settimeout(60)
         assert client.recv(1) == b"H"
         for _ in range(600):
