@@ -62,7 +62,7 @@ def serve(*arguments, **variables):
     env = os.environ | {"PYTHONPATH": str(ROOT), "JAVA_HOME": "absent", "PATH": ""} | variables
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
         try:
-            yield process, int(re.search(r"http://127\.0\.0\.1:(\d+)/", process.stdout.readline())[1])
+            yield process, int(re.search(r"http://[\d.]+:(\d+)/", process.stdout.readline())[1])
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -168,6 +168,20 @@ def test_the_command_explains_a_used_port_and_an_empty_token(port, folder, monke
     assert run_command("serve", folder, "--port", port)[:1] == (2,)
     monkeypatch.setenv("SPARKDL_SERVE_TOKEN", "")
     assert "must not be empty" in run_command("serve", folder, "--port", port).text
+    monkeypatch.setenv("SPARKDL_SERVE_TOKEN", TOKEN)
+    assert "--allow-anonymous cannot" in run_command("serve", folder, "--port", port, "--allow-anonymous").text
+
+
+@pytest.mark.parametrize("flags", [(), ("--workers", 2), ("--allow-anonymous",)], ids=["one", "workers", "anonymous"])
+def test_beyond_loopback_a_token_is_generated_unless_the_user_declines(folder, flags):
+    with serve(folder, "--host", "0.0.0.0", *flags) as (process, port):
+        assert [call(port, path=path)[0] for path in ("/ping", "/health")] == [200, 200]
+        if "--allow-anonymous" in flags:
+            assert call(port, RECORDS)[0] == 200
+            return
+        assert call(port, RECORDS)[0] == call(port, path="/metrics")[0] == 401
+        header = re.search(r"Bearer [\w-]{40,}", process.stdout.readline())[0]
+        assert {call(port, RECORDS, Authorization=header)[0] for _ in range(8)} == {200}
 
 
 def test_the_token_the_queue_and_draining(folder):

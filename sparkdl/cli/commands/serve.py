@@ -4,7 +4,8 @@
   sparkdl serve --registry REGISTRY --name NAME
 
 The second form follows promotions and rollbacks, but holds back a version that refuses recent requests. If the
-environment variable SPARKDL_SERVE_TOKEN is set, requests must send its value as a bearer token.
+environment variable SPARKDL_SERVE_TOKEN is set, requests must send its value as a bearer token. Without that variable,
+a server that listens beyond loopback generates a token and prints it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import logging
 import math
 import os
 import posixpath
+import secrets
 import socket
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -55,6 +57,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--registry", help="registry folder, to serve its production version instead")
     parser.add_argument("--name", help="model name in the registry")
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1)")
+    parser.add_argument("--allow-anonymous", action="store_true", help="require no token beyond loopback")
     parser.add_argument("--port", type=int, default=8080, metavar="N", help="0 takes a free port (default: 8080)")
     parser.add_argument("--workers", type=int, default=1, metavar="N", help="processes that score (default: 1)")
     parser.add_argument(
@@ -108,45 +111,51 @@ def run(args: argparse.Namespace) -> int:
         from sparkdl.serve.server import open_listener
         from sparkdl.serve.workers import WorkerPool
 
-    token = _read_token()
+    token = _read_token(args.allow_anonymous)
     pool = WorkerPool(args.workers) if args.workers > 1 else None
     board = Board() if pool is None else pool.board
     with open_listener(args.host, args.port) as listener:
         host, port = listener.getsockname()[:2]
-        if token is None and not ipaddress.ip_address(host).is_loopback:
-            log.warning("anyone who can reach %s may use the model. Set %s to require a token", host, TOKEN_VARIABLE)
+        instruction = ""
+        if not (token or args.allow_anonymous or ipaddress.ip_address(host).is_loopback):
+            token = secrets.token_urlsafe(32)
+            instruction = (
+                f"\nrequests need the header 'Authorization: Bearer {token}'. "
+                f"Set {TOKEN_VARIABLE} to choose the token, or pass --allow-anonymous to require none"
+            )
         address = f"[{host}]" if ":" in host else host
 
         def announce() -> None:
-            print(
-                f"serving version {board.read_states()[0].version} at http://{address}:{port}/invocations", flush=True
-            )
+            version = board.read_states()[0].version
+            print(f"serving version {version} at http://{address}:{port}/invocations{instruction}", flush=True)
 
         try:
             if pool is None:
-                _serve(args, listener, board, announce)
+                _serve(args, token, listener, board, announce)
             else:
-                pool.run(partial(_serve_in_worker, args), listener, announce)
+                pool.run(partial(_serve_in_worker, args, token), listener, announce)
         finally:
             if lost := board.sum("lost_rows") + board.sum("buffered_rows"):
                 log.error("the request log has lost %s rows, which %s does not hold", f"{lost:,}", args.log)
     return 1 if lost else 0
 
 
-def _read_token() -> str | None:
+def _read_token(allows_anonymous: bool) -> str | None:
     token = os.environ.get(TOKEN_VARIABLE)
     if token is not None and not token.strip():
-        raise ConfigError(f"{TOKEN_VARIABLE} must not be empty. Set a token, or unset it to serve without one.")
+        raise ConfigError(f"{TOKEN_VARIABLE} must not be empty. Set a token, or unset the variable.")
+    if token and allows_anonymous:
+        raise ConfigError(f"--allow-anonymous cannot be combined with {TOKEN_VARIABLE}. Remove one of them.")
     return token and token.strip()
 
 
-def _serve_in_worker(args: argparse.Namespace, worker: Worker) -> int:
+def _serve_in_worker(args: argparse.Namespace, token: str | None, worker: Worker) -> int:
     """Serve as one of several processes. The parent prints the reason if they cannot start."""
     from sparkdl.serve.board import Board
 
     def serve(args: argparse.Namespace) -> int:
         try:
-            _serve(args, worker.listener, Board(worker.memory, worker.rank), worker.report)
+            _serve(args, token, worker.listener, Board(worker.memory, worker.rank), worker.report)
         except SparkdlError as e:
             worker.report(e)
             return e.exit_code
@@ -155,7 +164,9 @@ def _serve_in_worker(args: argparse.Namespace, worker: Worker) -> int:
     return run_command_reporting_errors(serve, args)
 
 
-def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_ready: Callable[[], None]) -> None:
+def _serve(
+    args: argparse.Namespace, token: str | None, listener: socket.socket, board: Board, on_ready: Callable[[], None]
+) -> None:
     """Load the model, and answer requests in this process."""
     from sparkdl.serve.app import Limits
     from sparkdl.serve.follower import ModelFollower
@@ -188,7 +199,7 @@ def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_r
         listener,
         models,
         Limits(int(args.max_request_mib * 2**20), args.max_queue, args.timeout_s),
-        token=_read_token(),
+        token=token,
         poll_s=None if args.registry is None else args.poll_s,
         request_log=request_log,
         board=board,
