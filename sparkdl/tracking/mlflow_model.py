@@ -17,8 +17,10 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.credentials import redact_text
+from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.errors import ConfigError, require_package
 from sparkdl.tasks.registry import get_task
+from sparkdl.tracking._bundling import copy_imported_modules, copy_package
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel, build_signature, enable_csv_requests, enable_vector_arguments
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ SCORING_REQUIREMENTS = (
     "numba", "numpy", "pandas", "pyarrow", "safetensors", "threadpoolctl", "tqdm", "typing-extensions", "tzdata",
 )  # fmt: skip
 UNITY_CATALOG = "databricks-uc"
+IMAGE_PATHS = "image_paths"  # the key of `model_config` that lets requests name files
 
 
 def create_client(uri: str | None, config_key: str, registered_model_name: str | None = None) -> Any:
@@ -151,12 +154,8 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
     for name, content in (model.serialize_to_files() | {MANIFEST: manifest}).items():
         (files / name).write_bytes(content)
     code.mkdir()
-    for package in {"sparkdl", *(name.partition(".")[0] for name in modules)}:
-        module: Any = sys.modules[package]
-        if hasattr(module, "__path__"):
-            _copy_package_sources(resources.files(package), code / package, with_data=package == "sparkdl")
-        else:
-            (code / f"{package}.py").write_bytes(module.__loader__.get_data(module.__file__))
+    copy_package(resources.files("sparkdl"), code / "sparkdl")
+    copy_imported_modules(modules, code)
     pyfunc.save_model(
         packaged,
         loader_module=__name__,
@@ -165,22 +164,9 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
         signature=build_signature(model),
         mlflow_model=Model(run_id=run_id, model_id=model_id),
         pip_requirements=list(_pin_requirements(model)),
+        model_config={IMAGE_PATHS: False} if list_image_columns(None, model.data) else None,
     )
     return packaged
-
-
-def _copy_package_sources(package: Any, target: Path, with_data: bool) -> None:
-    """Copy a Python package from a folder or zip file to `target`.
-
-    Non-Python files are copied only if `with_data` is set, because those of a user's package may hold secrets.
-    """
-    target.mkdir()
-    for entry in package.iterdir():
-        if entry.is_dir():
-            if entry.name.isidentifier() and entry.name != "__pycache__":
-                _copy_package_sources(entry, target / entry.name, with_data)
-        elif with_data or entry.name.endswith(".py"):
-            (target / entry.name).write_bytes(entry.read_bytes())
 
 
 def _list_custom_modules(model: TrainedModel) -> list[str]:
@@ -222,7 +208,7 @@ def _pin_requirements(model: TrainedModel) -> Iterator[str]:
             yield name
 
 
-def _load_pyfunc(path: str) -> MlflowModel:
+def _load_pyfunc(path: str, model_config: Mapping[str, Any] | None = None) -> MlflowModel:
     """Load a logged model. Logged models refer to this function by module and name, so it must not move."""
     manifest_path = Path(path, MANIFEST)
     manifest = json.loads(manifest_path.read_bytes()) if manifest_path.exists() else {}
@@ -231,4 +217,4 @@ def _load_pyfunc(path: str) -> MlflowModel:
         importlib.import_module(module)
     enable_csv_requests()
     enable_vector_arguments()
-    return MlflowModel(load(path))
+    return MlflowModel(load(path), opens_paths=(model_config or {}).get(IMAGE_PATHS) is True)

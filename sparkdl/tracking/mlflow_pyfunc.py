@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import functools
 import traceback
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -39,6 +39,7 @@ class MlflowModel:
 
     Args:
         model: The model to serve.
+        opens_paths: Whether a request may name image files, unless `SPARKDL_IMAGE_PATHS` decides.
 
     Attributes:
         input_columns: The columns that a request needs.
@@ -46,13 +47,14 @@ class MlflowModel:
         default_params: The inference parameters, with their defaults.
     """
 
-    def __init__(self, model: TrainedModel) -> None:
+    def __init__(self, model: TrainedModel, *, opens_paths: bool = False) -> None:
         self.model = model
         self._task = get_task(model.data, model.model.loss)
         self.default_params = dict(self._task.request_params)
         spec = self._task.describe_input(model.data).spec or model.data.scoring_spec
         self.input_columns = tuple(spec.required_columns)
         self.image_columns = list_image_columns(None, model.data)
+        self._path_columns = self.image_columns if opens_paths else ()
 
     def predict(self, rows: pd.DataFrame | Array, params: Mapping[str, Any] | None = None) -> Array | pd.DataFrame:
         """Predict labels, probabilities, regression values, forecasts or recommendations.
@@ -77,7 +79,7 @@ class MlflowModel:
         index = getattr(rows, "index", None)
         if self.image_columns and hasattr(rows, "assign") and len(rows):
             rows = decode_base64_images(rows, model.data)
-            rows = pa.Table.from_batches(reject_image_paths(read_rows(rows, model.data), model.data))
+            rows = pa.Table.from_batches(self._read_request(rows))
         zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
@@ -85,8 +87,7 @@ class MlflowModel:
         is_tagging_udf = is_in_udf and model.data.spec.has_steps and not params.get("probability")
         if params.get("named") or is_tagging_udf:
             scorer = Scorer(model.model, model.params, model.data)
-            batches = reject_image_paths(read_rows(rows, model.data), model.data)
-            named = predict_named_outputs(scorer, batches).to_pandas()
+            named = predict_named_outputs(scorer, self._read_request(rows)).to_pandas()
             if is_tagging_udf:  # MLflow rejects a null list of structs
                 named["spans"] = [() if spans is None else spans for spans in named.get("spans", [None] * len(named))]
             return named if index is None else named.set_axis(index)  # so that pandas joins it to the right rows
@@ -96,6 +97,10 @@ class MlflowModel:
         if is_in_udf and labels.dtype == object and _choose_label_type(model) == "double":
             return labels.astype(np.float64)  # spark_udf rejects object arrays for numbers, and turns NaN into null
         return labels
+
+    def _read_request(self, rows: Any) -> Iterator[pa.RecordBatch]:
+        info = self.model.data
+        return reject_image_paths(read_rows(rows, info), info, self._path_columns)
 
 
 def _is_called_by_spark_udf() -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -21,15 +21,22 @@ if TYPE_CHECKING:
 VARIABLE = "SPARKDL_IMAGE_PATHS"
 
 
-def reject_image_paths(batches: Iterable[pa.RecordBatch], info: DataInfo) -> Iterator[pa.RecordBatch]:
-    """Yield the batches, but raise DataError for a path in an image column that must not open files."""
-    closed = [name for name in list_image_columns(None, info) if not _allows_paths(name, info)]
+def reject_image_paths(
+    batches: Iterable[pa.RecordBatch], info: DataInfo, path_columns: Collection[str] | None = None
+) -> Iterator[pa.RecordBatch]:
+    """Yield the batches, but raise DataError for a path in an image column that must not open files.
+
+    Unless `SPARKDL_IMAGE_PATHS` decides, only `path_columns` may open files. They default to those of training.
+    """
+    allowed = info._path_columns if path_columns is None else path_columns
+    closed = [name for name in list_image_columns(None, info) if not _allows_paths(default=name in allowed)]
     for batch in batches:
         for name, column in zip(batch.schema.names, batch.columns, strict=True):
             if name in closed and any(map(is_image_path, column.to_pylist())):
                 raise DataError(
                     f"Column {name!r} must hold the content of image files; got a path or other text. Pass bytes, or "
-                    f"base64 to MLflow. To let requests open files, set the environment variable {VARIABLE}=1."
+                    f"base64 to MLflow. To let requests open files, set the environment variable {VARIABLE}=1, "
+                    'or load the MLflow model with model_config={"image_paths": True}.'
                 )
         yield batch
 
@@ -40,11 +47,11 @@ def decode_base64_images(rows: pd.DataFrame, info: DataInfo) -> pd.DataFrame:
     return rows.assign(**{name: rows[name].map(_decode_base64_image) for name in names})
 
 
-def _allows_paths(name: str, info: DataInfo) -> bool:
+def _allows_paths(*, default: bool) -> bool:
     setting = os.environ.get(VARIABLE, "")
     if setting not in ("", "0", "1"):
         raise ConfigError(f"{VARIABLE} must be 0 or 1; got {setting!r}. Correct or unset it.")
-    return setting == "1" if setting else name in info._path_columns
+    return setting == "1" if setting else default
 
 
 def _decode_base64_image(value: object) -> object:

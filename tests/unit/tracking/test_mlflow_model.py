@@ -17,7 +17,7 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl.errors import ConfigError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.nn import Dense
 from sparkdl.tracking.mlflow_model import create_client, package_model
 from sparkdl.tracking.mlflow_pyfunc import build_signature
@@ -95,16 +95,40 @@ def test_newer_format_is_rejected(tmp_path: Path) -> None:
 def test_model_loads_without_sparkdl_spark_or_the_custom_module(tmp_path: Path) -> None:
     package = tmp_path / "source" / "bundled_layers"
     package.mkdir(parents=True)
-    (package / "__init__.py").write_text(CUSTOM_LAYER)
-    (package / "private.txt").write_text("not part of the model")
+    (package / "__init__.py").write_text(CUSTOM_LAYER + "from . import eager")
+    (package / "eager.py").write_text("import bundled_sibling")
+    (package.parent / "bundled_sibling.py").touch()
+    for name in ("private.txt", "private.py"):
+        (package / name).write_text("not_part_of_the_model = 1")
     sys.path.append(shutil.make_archive("layers", "zip", package.parent))  # as with --py-files
     model = fit(["a", "b"], [importlib.import_module("bundled_layers").BundledTanh(), Dense(2)])
     path = package_model(model, tmp_path)
     assert "spark" not in (path / "requirements.txt").read_text()
-    assert not [*path.rglob("private.txt")]
+    assert not [*path.rglob("private.*")]
     # -I and -S hide the checkout and its editable installation.
     command = [sys.executable, "-I", "-S", "-c", LOAD_WITHOUT_INSTALLATION, sysconfig.get_path("purelib"), str(path)]
     assert float(subprocess.check_output(command, timeout=300)) == pytest.approx(model.predict([[1, 2]])[0, 0])
+
+
+def test_requests_open_paths_only_if_the_loader_asks(tmp_path: Path) -> None:
+    image = pytest.importorskip("PIL.Image")
+    paths = [tmp_path / "images" / "ab"[k % 2] / f"{k}.png" for k in range(20)]
+    for k, path in enumerate(paths):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        image.new("L", (8, 8), 200 * (k % 2)).save(path)
+    model = sparkdl.fit(str(tmp_path / "images"), "cnn", label="label", epochs=1, workers=1)
+    packaged = str(package_model(model, tmp_path))
+    name = str(paths[0])
+    closed = mlflow.pyfunc.load_model(packaged)
+    for request in (pd.DataFrame({"image": [name]}), {"image": name}, [{"image": name}]):
+        for params in ({}, {"named": True}):
+            with pytest.raises(DataError, match="image_paths"):
+                closed.predict(request, params)
+    for request in (name, [name], np.array([name]), {"image": [name]}):
+        with pytest.raises((DataError, mlflow.MlflowException)):
+            closed.predict(request)
+    opened = mlflow.pyfunc.load_model(packaged, model_config={"image_paths": True})
+    assert [*opened.predict({"image": name})] == [*model.predict_labels({"image": [paths[0].read_bytes()]})]
 
 
 def test_unity_catalog_requires_a_three_level_name() -> None:

@@ -180,7 +180,11 @@ def test_requests_open_paths_only_if_training_or_the_operator_allows(spec, tmp_p
                 serve(model, value)
         expected = model.predict(pa.table({"image": paths[:1]}))
         np.testing.assert_array_equal(serve(model, base64.encodebytes(save(GRAY)).decode()), expected)
-    for model, setting in ((on_bytes, "1"), (on_paths, "")):
+    monkeypatch.delenv("SPARKDL_IMAGE_PATHS")
+    np.testing.assert_array_equal(on_paths.predict({"image": paths[0]}), on_paths.predict({"image": save(GRAY)}))
+    with pytest.raises(DataError, match="SPARKDL_IMAGE_PATHS=1"):
+        serve(on_paths, paths[0])
+    for model, setting in ((on_bytes, "1"), (on_paths, "1")):
         monkeypatch.setenv("SPARKDL_IMAGE_PATHS", setting)
         expected = model.predict({"image": save(GRAY)})
         np.testing.assert_array_equal(model.predict({"image": paths[0]}), expected)
