@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import base64
 import logging
 import re
-from collections.abc import Callable, Mapping
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
+
+from sparkdl._sql_keys import find_key_literals
+from sparkdl.errors import SparkdlError, TrainingError
 
 log = logging.getLogger(__name__)
 
@@ -48,9 +55,11 @@ _SQL_TOKEN = re.compile(
     re.I | re.S,
 )
 _SQL_CONNECTION_SECRET = re.compile(rf"""({_SQL_SECRET_NAME}=)(\{{[^}}]*\}}|\\'.*?\\'|[^\s;&'"]+)""", re.I)
+_SQL_LITERAL = re.compile(r"""^(r?(?:''|\\?['"]|))(.*?)(''|\\?['"]|)$""", re.I | re.S)
 _SQL_NON_SECRET = re.compile(r"[%_.*+]*|\$\{[^}]*\}|\(.*\)|\(?\[\^.*")  # wildcards, variables and regex groups
 
 _known_secrets: set[str] = set()
+_known_keys: set[str] = set()  # the secrets that are keys in SQL
 # From Spark's redaction settings: patterns for the name or value of an option, and for parts of a message.
 _site_option_patterns: set[re.Pattern[str]] = set()
 _site_text_patterns: set[re.Pattern[str]] = set()
@@ -61,7 +70,7 @@ def redact(value: Any, key: str = "") -> Any:
 
     Passwords and signatures are masked in every URL. Names such as `token` count as credentials only inside `options`
     and Spark settings, because elsewhere they may be column names. Masked values are remembered for `redact_text`.
-    Credentials in the `lake.sql` query become `***masked***`, so that scoring can tell that the query is incomplete.
+    Credentials and keys in a SQL query become `***masked***`, so that scoring can tell that the query is incomplete.
 
     Args:
         value: Nested mappings, sequences and scalars.
@@ -82,12 +91,13 @@ def redact(value: Any, key: str = "") -> Any:
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, str) and key.endswith("lake.sql"):
-        return _SQL_TOKEN.sub(_mask_sql_token, value)
+        _filter_pyspark_error_logs()
+        return _SQL_TOKEN.sub(_mask_sql_token, _mask_sql_keys(value))
     if _OPTION_SCOPE.search(key) and (_is_secret_name(key) or _is_site_secret(key, str(value))):
         return _mask_secret(str(value))
     if not isinstance(value, str):
         return value
-    text = _mask_connection_strings(value, lambda prefix, secret: prefix + _mask_secret(secret))
+    text = _mask_connection_strings(_mask_sql_keys(value), lambda prefix, secret: prefix + _mask_secret(secret))
     scope = _OPTION_SCOPE.search(text)
     return text if scope is None else text[: scope.start()] + _ASSIGNMENT.sub(_mask_assignment, text[scope.start() :])
 
@@ -101,9 +111,27 @@ def mask_known_text(text: str) -> str:
     """Mask the credentials that this process has seen, and the matches of the site's patterns."""
     for secret in sorted(_known_secrets, key=len, reverse=True):
         text = text.replace(secret, MASK)
+    if "..." in text:  # Spark's errors cut off the query that they quote, even within a key
+        for key in list(_known_keys):
+            for length in range(len(key) - 1, 0, -1):
+                start, end = key[:length], key[-length:]
+                text = text.replace(f"'{start}...", f"'{MASK}...").replace(f"...{end}'", f"...{MASK}'")
     for pattern in _site_text_patterns:
         text = pattern.sub(MASK, text)
     return text
+
+
+@contextmanager
+def mask_keys_in_errors() -> Iterator[None]:
+    """Mask an error that quotes a key of a SQL query, and drop its causes. Spark's own error becomes TrainingError."""
+    try:
+        yield
+    except Exception as e:
+        if not _known_keys or mask_known_text(text := "".join(traceback.format_exception(e))) == text:
+            raise
+        error = e if isinstance(e, SparkdlError) else TrainingError()
+        error.args = (mask_known_text(str(e)),)
+        raise error from None
 
 
 def is_masked(value: object) -> bool:
@@ -119,6 +147,18 @@ def add_site_patterns(for_options: Mapping[str, str], for_text: Mapping[str, str
                 patterns.add(re.compile(expression))
             except re.error as e:
                 log.warning("sparkdl cannot apply %s, because Python does not support its syntax: %s", key, e)
+
+
+def _filter_pyspark_error_logs() -> None:
+    """Drop PySpark's log records that quote a secret. PySpark 4 logs each error of a query before it raises it."""
+    if (module := sys.modules.get("pyspark.logger")) is not None:
+        for name in ("SQLQueryContextLogger", "DataFrameQueryContextLogger"):
+            module.PySparkLogger.getLogger(name).addFilter(_has_no_secret)
+
+
+def _has_no_secret(record: logging.LogRecord) -> bool:
+    text = logging.Formatter().format(record)
+    return mask_known_text(text) == text
 
 
 def _is_site_secret(key: str, value: str) -> bool:
@@ -150,6 +190,21 @@ def _mask_connection_strings(text: str, mask: Callable[[str, str], str]) -> str:
     text = _URL.sub(mask_url, text)
     for pattern in (_CONNECTION_SECRET, _LOGIN_SECRET):
         text = pattern.sub(lambda match: mask(match[1], match[2]), text)
+    return text
+
+
+def _mask_sql_keys(text: str) -> str:
+    """Mask the keys of encryption functions, and remember them in the forms in which Spark's errors show them."""
+    for literal in reversed(find_key_literals(text)):
+        opening, key, closing = _SQL_LITERAL.findall(literal[0])[0]
+        if re.fullmatch(r"|\*\*\*(masked\*\*\*)?|\$\{[^}]*\}", key):
+            continue
+        forms = [key, key.upper(), key.encode(errors="replace").hex().upper()]
+        with suppress(ValueError):
+            forms.append(base64.b64decode(key, validate=True).hex().upper())
+        _known_secrets.update(forms if len(key) >= MIN_SECRET_LENGTH else [literal[0]])
+        _known_keys.add(key)
+        text = text[: literal.start()] + opening + SQL_MASK + closing + text[literal.end() :]
     return text
 
 

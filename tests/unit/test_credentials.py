@@ -107,3 +107,38 @@ def test_sql_credentials_are_masked_in_settings_and_later_messages(clause, secre
 )
 def test_sql_without_credentials_is_unchanged(condition):
     assert redact(f"SELECT * FROM t WHERE {condition}", "lake.sql") == f"SELECT * FROM t WHERE {condition}"
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT string(aes_decrypt(shop, '{}', 'GCM')) FROM t WHERE a = 'b'",
+        'SELECT Try_AES_Decrypt (unbase64(concat(a, \',)\')), /* key, */ "{}", "CBC") FROM t',
+        "SELECT aes_decrypt(aes_encrypt(a, '{0}'), X'{0}'), `aes_encrypt`(a, r'{0}') FROM t",
+        "SELECT aes_decrypt(key => unhex('{}'), input => 'text', mode => 'ECB') FROM t",
+        "SELECT aes_decrypt(a, mode => 'ECB', KEY => CAST(unbase64('{}') AS BINARY)) FROM t",
+        "SELECT aes_decrypt(a, CASE WHEN b = 'eu' THEN '{0}' ELSE unhex(sha2('{0}', 256)) END) FROM t",
+        "WITH s AS (SELECT 'x' AS n, md5('{}') AS k) SELECT aes_decrypt(a, s.k) FROM t, s",
+        "SELECT aes_decrypt(a, k), 'x' FROM t, VALUES ('{}') s(k)",
+        "SELECT hmac('{0}', a), vault.decrypt_text(a, '{0}') FROM t",
+        "SELECT * FROM remote('SELECT pgp_sym_decrypt(a, ''{}'') FROM t')",
+        "SELECT a -- was: aes_decrypt(a, '{}')",
+        "SELECT aes_decrypt(a, '{}' FROM t",
+    ],
+)
+def test_sql_keys_are_masked_in_settings_arguments_and_later_messages(query, monkeypatch):
+    monkeypatch.setattr("sparkdl.credentials._known_secrets", set())
+    key = "6d6164652d757021"
+    masked = query.format("***masked***")
+    assert redact(query.format(key), "lake.sql") == redact(masked, "lake.sql") == masked
+    assert redact(["--lake-sql", query.format(key)]) == ["--lake-sql", masked]
+    assert redact_text(f"{key} 0x{key.upper()} '{key[:9]}... ...{key[5:]}'") == "*** 0x*** '***... ...***'"
+
+
+@pytest.mark.parametrize(
+    "key",
+    ["k", "secret('scope', 'name')", "'${env:KEY}'", "(SELECT k FROM keys WHERE name = 'shop')", "keys['shop']"],
+)
+def test_sql_that_looks_up_its_key_is_unchanged(key):
+    sql = f"SELECT aes_decrypt(unbase64(a), {key}, 'GCM') AS a, 'x' AS b FROM t WHERE at >= '2024-01-01 00:00'"
+    assert redact(sql, "lake.sql") == sql

@@ -1,11 +1,14 @@
 """Storing a `lake.sql` query that contains credentials, and scoring with it."""
 
+import traceback
 from unittest.mock import Mock
 
 import pytest
+from pyspark.errors import AnalysisException
 
 from sparkdl.config import from_dict
-from sparkdl.errors import ConfigError
+from sparkdl.credentials import mask_keys_in_errors, redact
+from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.lake import Registry, ServedModel, score_partition, serving
 from sparkdl.storage.files import LocalFiles
 from tests.support.lakes import TABLES, Tables, day, run_night
@@ -39,3 +42,25 @@ def test_sql_stored_unmasked_by_an_older_release_still_runs(spark, tmp_path, mon
     for module in ("run.runner", "registry.store"):
         monkeypatch.setattr(f"sparkdl.lake.{module}.redact", lambda value: value)
     assert capture_scoring_query(train(tmp_path), spark, monkeypatch) == SQL
+
+
+def test_pyspark_does_not_log_the_key_of_a_failing_query(spark, caplog, monkeypatch):
+    sql = "SELECT aes_encrypt(string(id), 'made-up-key-0016') AS a, absent FROM range(1)"
+    logger = pytest.importorskip("pyspark.logger").PySparkLogger.getLogger("SQLQueryContextLogger")
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    redact(sql, "lake.sql")
+    for query in (sql, "SELECT unknown FROM range(1)"):
+        with pytest.raises(AnalysisException):
+            spark.sql(query)
+    assert "unknown" in caplog.text
+    assert "made-up-key" not in caplog.text
+
+
+def test_the_error_of_a_failed_task_does_not_quote_the_key(spark):
+    sql = "SELECT id % 0 AS a, hex(aes_encrypt('b', 'made-up-key-0016')) AS b FROM range(1)"
+    redact(sql, "lake.sql")
+    session = spark.newSession()
+    session.conf.set("spark.sql.ansi.enabled", "true")
+    with pytest.raises(TrainingError, match="BY_ZERO") as caught, mask_keys_in_errors():
+        session.sql(sql).collect()
+    assert "'mad" not in "".join(traceback.format_exception(caught.value))
