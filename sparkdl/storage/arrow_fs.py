@@ -12,12 +12,11 @@ from pyarrow import fs
 
 from sparkdl.errors import ConfigError
 from sparkdl.storage import files
+from sparkdl.storage.lock import claim_path
 
 
 class ArrowFiles:
     """Implements the `Files` storage interface with a PyArrow file system.
-
-    `create` logs a warning, because two concurrent callers may both succeed in creating the same file.
 
     Args:
         store: URL that every path starts with, such as "s3a://bucket".
@@ -52,10 +51,10 @@ class ArrowFiles:
 
     def create(self, path: str, data: bytes) -> bool:
         self._require_writable()
-        files.warn_unsafe_locks(self._store, "For an object store, run pip install obstore")
-        if self.exists(path):
-            return False
-        self.write_bytes(path, data)
+        with claim_path(self, path):  # PyArrow has no conditional writes
+            if self.exists(path):
+                return False
+            self.write_bytes(path, data)
         return True
 
     def write_bytes(self, path: str, data: bytes) -> None:

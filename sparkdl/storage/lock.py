@@ -6,20 +6,20 @@ import getpass
 import json
 import logging
 import os
+import posixpath
 import secrets
 import socket
 import threading
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from types import TracebackType
 from typing import Any, NamedTuple
 
 from sparkdl._compat import check_format_version
 from sparkdl.errors import ConfigError
-from sparkdl.storage.files import Files
-from sparkdl.storage.object_store import ObjectStoreFiles
+from sparkdl.storage.files import Files, list_folder
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class Lock:
         self._thread.join(BEAT_S)  # times out only if the file system hangs
         try:
             if not self._has_lost_ownership():
-                delete = self.files.delete_object if isinstance(self.files, ObjectStoreFiles) else self.files.delete
+                delete = getattr(self.files, "delete_object", self.files.delete)
                 delete(f"{self.path}.alive")
                 delete(self.path)
         except Exception as e:  # the next job takes over the stale lock
@@ -128,24 +128,54 @@ class Lock:
                 log.info("Could not write the heartbeat file %s.alive: %s", self.path, e)
 
     def _has_lost_ownership(self) -> bool:
-        self.lost = self.lost or self._read_owner().get("token") != self.owner["token"]
+        self.lost = self.lost or _read_owner(self.files, self.path).get("token") != self.owner["token"]
         return self.lost
 
     def _read_owner_and_heartbeat(self) -> _LockState:
-        return _LockState(self._read_owner(), self._read_file(f"{self.path}.alive"))
+        return _LockState(_read_owner(self.files, self.path), _read_file(self.files, f"{self.path}.alive"))
 
-    def _read_owner(self) -> dict[str, Any]:
-        try:
-            owner = json.loads(self._read_file(self.path))
-        except ValueError:
-            return {}
-        return owner if isinstance(owner, dict) else {}
 
-    def _read_file(self, path: str) -> bytes:
+@contextmanager
+def claim_path(files: Files, path: str) -> Iterator[None]:
+    """Exclude other callers from a short block that creates `path`, on a file system without conditional writes.
+
+    Each caller writes a claim of its own beside the path, and then lists the folder. Of any two callers, at least one
+    sees the other's claim, and withdraws for a random time. This requires listings to show all completed writes.
+    """
+    folder, name = posixpath.split(path)
+    prefix = f".{name}.claim-"
+    first_seen: dict[str, float] = {}
+    while True:
+        owner = _describe_current_process()
+        own = prefix + owner["token"]
         try:
-            return self.files.read_bytes(path)
-        except FileNotFoundError:
-            return b""
+            files.write_bytes(posixpath.join(folder, own), json.dumps(owner).encode())
+            rivals = [entry for entry in list_folder(files, folder) if entry.startswith(prefix) and entry != own]
+            if not rivals:
+                yield
+                return
+        finally:
+            files.delete(posixpath.join(folder, own))
+        for rival in (posixpath.join(folder, entry) for entry in rivals):
+            age_s = time.monotonic() - first_seen.setdefault(rival, time.monotonic())
+            if age_s > LEASE_S or _is_owner_process_running(_read_owner(files, rival)) is False:
+                files.delete(rival)
+        time.sleep(secrets.SystemRandom().uniform(0, 4 * POLL_S))
+
+
+def _read_owner(files: Files, path: str) -> dict[str, Any]:
+    try:
+        owner = json.loads(_read_file(files, path))
+    except ValueError:
+        return {}
+    return owner if isinstance(owner, dict) else {}
+
+
+def _read_file(files: Files, path: str) -> bytes:
+    try:
+        return files.read_bytes(path)
+    except FileNotFoundError:
+        return b""
 
 
 class _LockState(NamedTuple):

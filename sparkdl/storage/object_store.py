@@ -11,7 +11,8 @@ from typing import Any
 
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.storage.files import FileInfo, PathExistsError, PathNotFoundError, StorageError, warn_unsafe_locks
+from sparkdl.storage.files import FileInfo, PathExistsError, PathNotFoundError, StorageError
+from sparkdl.storage.lock import claim_path
 
 
 class ObjectStoreFiles:
@@ -27,6 +28,7 @@ class ObjectStoreFiles:
         self._write_refusal = write_refusal
         self._root, self._store = root, store
         self._conditional: bool | None = None  # whether the server honors If-None-Match; None until tested
+        self._put_mode = "create"
 
     def read_bytes(self, path: str, max_bytes: int = sys.maxsize) -> bytes:
         with _convert_to_os_errors(path):
@@ -49,25 +51,12 @@ class ObjectStoreFiles:
         return sys.maxsize
 
     def create(self, path: str, data: bytes) -> bool:
+        if self._conditional is None:
+            self._conditional = self._honors_conditions(path)
         if self._conditional:
             return self._put_if_absent(path, data)
-        if self._object_exists(path):
-            return False
-        if self._conditional is False:
-            self.write_bytes(path, data)
-            return True
-        try:
-            created = self._put_if_absent(path, data)
-            # Some S3-compatible servers ignore the condition. A second attempt reveals that.
-            self._conditional = not (created and self._put_if_absent(path, data))
-        except StorageError as e:
-            if e.errno != errno.ENOTSUP:
-                raise
-            self.write_bytes(path, data)
-            created, self._conditional = True, False
-        if not self._conditional:
-            warn_unsafe_locks(self._root, "Use a server that supports If-None-Match")
-        return created
+        with claim_path(self, path):
+            return not self._object_exists(path) and self._put_if_absent(path, data)
 
     def write_bytes(self, path: str, data: bytes) -> None:
         with _convert_to_os_errors(path):
@@ -141,12 +130,26 @@ class ObjectStoreFiles:
         self._require_writable()
         return self._store
 
+    def _honors_conditions(self, path: str) -> bool:
+        """Create an object beside `path` twice, because some S3-compatible servers ignore If-None-Match."""
+        probe = f"{posixpath.dirname(path)}/.{posixpath.basename(path)}.probe"
+        try:
+            return not (self._put_if_absent(probe, b"") and self._put_if_absent(probe, b""))
+        finally:
+            self.delete_object(probe)
+
     def _put_if_absent(self, path: str, data: bytes) -> bool:
+        """Write an object unless the server reports that it exists. A server that rejects the condition gets none."""
         try:
             with _convert_to_os_errors(path):
-                self._writable_store.put(self._to_object_key(path), data, mode="create")
+                self._writable_store.put(self._to_object_key(path), data, mode=self._put_mode)
         except FileExistsError:
             return False
+        except StorageError as e:
+            if e.errno != errno.ENOTSUP or self._conditional:
+                raise
+            self._put_mode = "overwrite"
+            self.write_bytes(path, data)
         return True
 
     def _object_exists(self, path: str) -> bool:

@@ -13,8 +13,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import StorageError
 from sparkdl.storage.filesystems import arrow_filesystem, open_filesystem
-from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.lock import Lock
+from sparkdl.storage.outputs import publish_folder
 from tests.support.lakes import day
 from tests.support.s3 import run_s3_server
 
@@ -47,11 +47,10 @@ def test_file_operations_keep_keys_literal(s3, scheme):
     assert s3.read_all() == {}
 
 
-def test_folder_with_directory_markers_can_be_replaced(s3, caplog):
+def test_folder_with_directory_markers_can_be_replaced(s3):
     path = f"{s3.url}/model"
     publish_folder(ArrowFiles(s3.url, filesystem=arrow_filesystem(s3.url)), path, {"nested/a": b"old"})
     assert "model/" in s3.read_all()
-    assert "Conditional writes are not available" in caplog.text
     publish_folder(open_filesystem(path), path, {"b": b"new"}, overwrite=True)
     assert {key: data for key, data in s3.read_all().items() if data} == {"model/b": b"new"}
 
@@ -115,7 +114,7 @@ def test_lock_is_acquired_when_the_response_to_its_write_is_lost(s3):
     lock, attempts = Lock(open_filesystem(s3.url), f"{s3.url}/lock", "the registry"), itertools.count()
 
     def lose_first_response(request):
-        if request["REQUEST_METHOD"] != "PUT" or next(attempts):
+        if request["REQUEST_METHOD"] != "PUT" or not request["RAW_URI"].endswith("/lock") or next(attempts):
             return None
         s3.put("lock", json.dumps(lock.owner).encode())
         return "503 Slow Down"
@@ -126,13 +125,36 @@ def test_lock_is_acquired_when_the_response_to_its_write_is_lost(s3):
     assert s3.read_all() == {}
 
 
-@pytest.mark.parametrize("status", [None, "501 Not Implemented"], ids=["ignored", "rejected"])
-def test_server_without_conditional_writes_causes_a_warning(s3, caplog, monkeypatch, status):
+@pytest.mark.parametrize("client", ["ignored", "rejected", "pyarrow"])
+def test_without_conditional_writes_one_of_two_simultaneous_jobs_creates_a_file(s3, monkeypatch, client):
     monkeypatch.setattr("sparkdl.storage.filesystems.RETRIES", {"max_retries": 0})
+    monkeypatch.setattr("sparkdl.storage.lock.POLL_S", 0.02)
+    status = "501 Not Implemented" if client == "rejected" else None
     s3.intercept = lambda request: request.pop("HTTP_IF_NONE_MATCH", None) and status
-    assert [open_filesystem(s3.url).create(f"{s3.url}/lock", data) for data in (b"1", b"2")] == [True, False]
+    files = ArrowFiles(s3.url, filesystem=arrow_filesystem(s3.url)) if client == "pyarrow" else open_filesystem(s3.url)
+    assert files.create(f"{s3.url}/first", b"")
+    write, both_write, arrivals = files.write_bytes, threading.Barrier(2, timeout=120), itertools.count()
+
+    def write_together(path, data):
+        if next(arrivals) < 2:
+            both_write.wait()
+        write(path, data)
+
+    monkeypatch.setattr(files, "write_bytes", write_together)
+    with ThreadPoolExecutor(2) as pool:
+        created = list(pool.map(lambda data: files.create(f"{s3.url}/lock", data), (b"0", b"1")))
+    assert sorted(created) == [False, True]
+    assert s3.read_all() == {"first": b"", "lock": b"%d" % created.index(True)}
+
+
+@pytest.mark.parametrize("stopped", [{"born": "an exited process"}, {"host": "another"}], ids=["here", "elsewhere"])
+def test_the_claim_of_a_killed_job_is_removed(s3, monkeypatch, stopped):
+    monkeypatch.setattr("sparkdl.storage.lock.POLL_S", 0.02)
+    monkeypatch.setattr("sparkdl.storage.lock.LEASE_S", 0.1 if "host" in stopped else 3600)
+    files = ArrowFiles(s3.url, filesystem=arrow_filesystem(s3.url))
+    s3.put(".lock.claim-0", json.dumps(Lock(files, "", "").owner | stopped).encode())
+    assert files.create(f"{s3.url}/lock", b"1")
     assert s3.read_all() == {"lock": b"1"}
-    assert f"Conditional writes are not available on {s3.url}" in caplog.text
 
 
 def test_denied_access_is_not_mistaken_for_a_missing_file(s3):
