@@ -48,9 +48,13 @@ _applied: list[tuple[Security, Mapping[str, str]]] = []
 
 
 def read_security(spark: Any) -> Security:
-    """Return the requirements of a classic or Spark Connect session, and start to apply its redaction patterns."""
+    """Return the requirements of a classic or Spark Connect session, and start to apply its redaction patterns.
+
+    An encryption setting that the server hides counts as enabled, because the site may depend on it.
+    """
     if spark not in _by_session:
-        _by_session[spark] = parse_security({key: read_setting(spark, key) for key in KEYS})
+        hidden = dict.fromkeys((DISK_KEY, *NETWORK_KEYS), "true")
+        _by_session[spark] = parse_security({key: read_setting(spark, key, hidden=hidden.get(key)) for key in KEYS})
     return _by_session[spark]
 
 

@@ -131,8 +131,8 @@ def create_plain_temporary_folder() -> tempfile.TemporaryDirectory[str]:
         return tempfile.TemporaryDirectory(prefix="sparkdl-")
     if not os.access(MEMORY_FOLDER, os.W_OK):
         raise ConfigError(
-            f"With {DISK_KEY}, a model object is passed on through {MEMORY_FOLDER}, which is not writable here. "
-            "Save the model and give its path instead."
+            f"If {DISK_KEY} is on or hidden, a model object is passed on through {MEMORY_FOLDER}, which is not "
+            "writable here. Save the model and give its path instead."
         )
     return tempfile.TemporaryDirectory(prefix="sparkdl-", dir=MEMORY_FOLDER)
 

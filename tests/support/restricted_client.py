@@ -22,6 +22,7 @@ from pyspark.sql.connect import proto
 
 import sparkdl
 from sparkdl import lake
+from sparkdl._security import get_security
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.config import from_dict
@@ -175,6 +176,7 @@ def run_restricted(spark, proxy, folder):
     np.save(folder / "allreduce.npy", model.params)
     results["right"] = model.transform(rows).where("prediction = y").count()
     results["overwritten"] = overwrite(spark, folder)
+    results["security"] = get_security()._asdict()
     results["refused"] = sorted(proxy.refused)
     (folder / "results.json").write_text(json.dumps(results))
 

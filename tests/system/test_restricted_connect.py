@@ -59,3 +59,7 @@ def test_only_the_written_partitions_are_replaced(folder, results):
 
 def test_a_fit_without_checkpoints_warns(folder):
     assert "refuses localCheckpoint" in (folder / "client.log").read_text()
+
+
+def test_hidden_encryption_settings_count_as_enabled(results):
+    assert results["security"] == {"encrypts_disks": True, "encrypts_network": True, "ui_guard": ""}
