@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import posixpath
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -13,17 +12,16 @@ import pyarrow as pa
 from sparkdl._stopping import get_stop_request, use_stop_request
 from sparkdl._text import mark_macro
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
-from sparkdl.api.inspection.shareable import build_shareable_report
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli.saving import (
     METRICS,
-    REPORT,
     check_model_can_be_saved,
     check_output_paths,
-    find_legacy_metrics_file,
     save,
+    save_metrics,
+    save_report,
 )
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
@@ -36,7 +34,6 @@ from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.storage.records import write_json
 from sparkdl.tasks.registry import choose_task, get_task
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
@@ -47,8 +44,6 @@ from sparkdl.versions import create_dataframe
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
     from pyspark.sql.types import StructType
-
-log = logging.getLogger(__name__)
 
 
 class TrainingJobResult(NamedTuple):
@@ -120,9 +115,9 @@ def train(
     check_output_paths(output, checkpoints=config.checkpoint.folder)
     rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     checkpoints = config.checkpoint.folder
-    history: list[Callback] = (
-        [HistoryFile(output.history, resolve_filesystem(output.history))] if output.history else []
-    )
+    history: list[Callback] = []
+    if output.history:
+        history.append(HistoryFile(output.history, resolve_filesystem(output.history), overwrite=output.overwrite))
     trackers = create_trackers(config.tracking)
     progress = Progress()
     progress._shows_outcome = False
@@ -201,24 +196,13 @@ def save_and_test_model(
     except SparkdlError as e:
         if output.model is None:
             raise
-        _save_report(model, output.model, None)
+        save_report(model, output.model, None)
         raise type(e)(f"Evaluation on data.test failed: {e} The trained model was saved to {output.model}.") from e
     finally:
-        for path in filter(None, (metrics_path, find_legacy_metrics_file(output))):
-            write_json(resolve_filesystem(path), path, metrics)
-    report_path = None if output.model is None else _save_report(model, output.model, test if shown is None else shown)
+        if metrics_path is not None:
+            save_metrics(metrics, metrics_path, output)
+    report_path = None if output.model is None else save_report(model, output.model, test if shown is None else shown)
     return TrainingJobResult(model, metrics, output.model, metrics_path, checkpoints, report_path)
-
-
-def _save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
-    """Write report.html into the model folder and return its path. On failure, log it and return None."""
-    path = posixpath.join(folder, REPORT)
-    try:
-        build_shareable_report(model, data).save(path)
-    except Exception as e:
-        log.warning("the report of the model could not be written: %s: %s", type(e).__name__, e)
-        return None
-    return path
 
 
 def open_dataset(

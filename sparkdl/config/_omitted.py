@@ -9,9 +9,11 @@ from typing import Any
 from sparkdl.codec import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config
+from sparkdl.data.tabular.column_types import Category, drop_default_count
 from sparkdl.defaults.omissions import is_omitted, list_omitted
 
 OMITTED = "omitted"
+PINNED = "has_min_count"  # the exceptions: columns whose default `min_count` the user has set
 COMPONENTS = ("loss", "optimizer", "schedule")  # a recipe chooses them unless they are set
 # The presence of a key selects the retraining policy, or a hypothetical cluster for the planner.
 SELECTORS = ("window", "evaluation", "simulate")
@@ -24,6 +26,8 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
         omitted[name] = {key: value for key, value in table[name].items() if is_omitted(value)}
     if "scale" in omitted["data"] and not config.data.spec.standardize:
         omitted["data"]["standardize"] = False
+    kinds = config.data.spec.columns.items()
+    omitted[PINNED] = {name: True for name, kind in kinds if isinstance(kind, Category) and kind._pins_default_count}
     for name in COMPONENTS:
         given = config.get_user_specified_section(name)
         if name in table and (given is None or isinstance(given, Mapping)):
@@ -49,6 +53,10 @@ def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[s
     omitted = result.pop(OMITTED, {})
     if not isinstance(omitted, Mapping) or not all(isinstance(keys, Mapping) for keys in omitted.values()):
         raise where.locate_child(OMITTED).build_value_error("the table that to_dict has written", omitted)
+    if omitted and (columns := result.get("data", {}).get("columns")):
+        pinned = omitted.get(PINNED, ())
+        columns = {name: kind if name in pinned else drop_default_count(kind) for name, kind in columns.items()}
+        result["data"] = {**result["data"], "columns": columns}
     for name, recorded in omitted.items():
         section = result.get(name)
         if not isinstance(section, Mapping) or _is_replaced(section, recorded):

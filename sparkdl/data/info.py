@@ -49,7 +49,7 @@ class DataInfo:
         checksum: Sums of the training and validation row hashes, independent of row order. Empty in the oldest models.
         target_scale: Means and standard deviations of the targets, if the network predicts standardized values.
         class_counts: Number of training rows with positive weight in each class, or of their pixels or steps.
-        refused: Summary of the invalid rows that were skipped.
+        refused: How many invalid rows were skipped, as a phrase.
         csv: Reader options that the user set for the CSV or JSON training files.
         detected: Separator and value formats detected in those files, or else the number format of text labels.
         vectors: Spark ML attribute metadata of the training columns.

@@ -16,6 +16,7 @@ import pyarrow as pa
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind, SparseVector
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 from sparkdl.inputs import Inputs
 
@@ -110,6 +111,15 @@ def record_ml_attributes(df: Any, info: DataInfo) -> DataInfo:
     At prediction time, this metadata reveals whether a VectorAssembler or StringIndexer has changed.
     """
     columns = {name: _read_vector_element_metadata(df, name) for name in info.spec.required_columns}
+    features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
+    vocabularies = {feature.column.name: feature.index_vocabulary for feature in features}
+    for name, entries in columns.items():
+        for position, entry in entries.items():
+            feature = info.spec.entries[name][int(position)] if position and name in info.spec.entries else name
+            if "values" in entry and (vocabulary := vocabularies.get(feature)) is not None:
+                # The model stores only the names of its own categories.
+                known = {str(index) for index in vocabulary.values.to_pylist()}
+                entry["values"] = [v if str(i) in known else UNKNOWN_LABEL for i, v in enumerate(entry["values"])]
     return replace(info, vectors={name: entries for name, entries in columns.items() if entries})
 
 

@@ -19,6 +19,7 @@ from sparkdl.data.vision.augment import RandomResizedCrop
 from sparkdl.defaults.omissions import (
     allow_omitting,
     declare_omitted_names,
+    is_omitted,
     list_omitted,
 )
 from sparkdl.defaults.reading import READING, ReadingOptions
@@ -34,6 +35,7 @@ GENERATION = "generation"  # the task whose labels are the answers of a language
 # The built-in tasks that are younger than `register_task`, and those whose names a program has taken for its own tasks.
 REPLACEABLE_TASKS = (SEGMENTATION, TAGGING, GENERATION)
 REPLACED_TASKS: set[str] = set()
+MIN_STORED_ROWS = 3  # a category or a label sum of fewer rows would reveal those rows
 SCALING = ("scale", "standardize", "mean", "std")
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
@@ -177,8 +179,9 @@ class DataSpec:
             transform. With it, `target_mean` and `target_std` describe the transformed targets.
         target_width: Width of the transform's linear range for each target. Required with `target_center`.
         unlabelled: Label value that marks rows, pixels of a mask or steps of a sequence to ignore.
-        min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows are
-            treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10.
+        min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows get no
+            embedding. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10. In any
+            column, a model stores no category or target statistic of fewer than 3 rows, unless you set this to 1 or 2.
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
@@ -601,6 +604,12 @@ class DataSpec:
         return ", ".join(self.label_columns)
 
     @property
+    def min_stored_rows(self) -> int:
+        """The fewest rows of a stored category or target statistic. An explicit `min_category_count` can lower it."""
+        count = self.min_category_count
+        return MIN_STORED_ROWS if is_omitted(count) else min(count, MIN_STORED_ROWS)
+
+    @property
     def required_columns(self) -> tuple[str, ...]:
         """Names of all source columns that the spec uses, without duplicates."""
         single = (*self.label_columns, self.weight, self.valid_column, self.valid_time)
@@ -688,8 +697,9 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     for name in unset:
         del table[name]  # which keeps the model readable by releases without these keys
     replaced = {"replaces_task": True} if spec.replaces_task else {}
+    lowered = {"stores_rare_values": True} if spec.min_stored_rows < MIN_STORED_ROWS else {}
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
-    return {"spec": table, "omitted": omitted, "reading": reading, **replaced}
+    return {"spec": table, "omitted": omitted, "reading": reading, **replaced, **lowered}
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
@@ -701,6 +711,8 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
     version = table.setdefault("defaults_version", 1)
     if table.get("standardize") is False:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
+    if table.get("min_category_count", MIN_STORED_ROWS) < MIN_STORED_ROWS and not data.get("stores_rare_values"):
+        table["min_category_count"] = OverridableDefaultInt(table["min_category_count"])  # a rule has chosen it
     if "reading" in data:
         table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
     table["_replaced_task"] = _find_replaced_task(data)

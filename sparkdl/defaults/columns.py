@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.defaults.omissions import is_omitted, suggest_defaults
+from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.versions import VersionTable
 
 
@@ -37,8 +37,6 @@ class Encodings(NamedTuple):
     """Thresholds and options of the encodings.
 
     Attributes:
-        min_identifier_count: The `min_category_count` of numeric features with identifiers. Values that occur once
-            would be memorized, and would leave the embedding of unseen values untrained.
         large_table_rows: Above this many rows, target statistics are chosen among categories, times and combinations.
         min_marked_rows: Minimum training rows at which the tabular model learns to predict rows after its training
             period.
@@ -50,7 +48,6 @@ class Encodings(NamedTuple):
             checks.
     """
 
-    min_identifier_count: int = 2
     large_table_rows: float = math.inf
     min_marked_rows: float = math.inf
     finds_vector_numbers: bool = False
@@ -120,11 +117,6 @@ def may_follow_module(given: DataSpec) -> bool:
 def ignore_module(given: DataSpec) -> DataSpec:
     """Return the spec with the last defaults version that ignores a PyTorch module's label names and loss."""
     return replace(given, defaults_version=8)
-
-
-def fill_identifier_defaults(spec: DataSpec) -> DataSpec:
-    """Add the defaults for numeric features among which there are identifiers."""
-    return suggest_defaults(spec, min_category_count=ENCODINGS.select(spec).min_identifier_count)
 
 
 def may_mark_later_rows(info: DataInfo) -> bool:

@@ -17,7 +17,6 @@ from sparkdl.data import Categories, DataInfo, DataSpec, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.defaults.columns import fill_identifier_defaults
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LIST_LENGTH
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
@@ -68,10 +67,10 @@ def describe_arrays(
     is_open = takes_sequences and not reads_tokens and known is None and spec.shape is None
     if is_open and is_text(kind):
         longest = max(profile().longest_text, 2)
-        return _learn_vocabulary(spec, Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS)))
+        return replace(spec, columns={spec.features[0]: Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS))})
     if is_open and depth == 1 and (lists := (column := profile()).lists) and lists.is_discrete and not lists.is_signal:
         longest = max(_measure_lengths(spec, source, column)[1], 2)
-        return _learn_vocabulary(spec, Categories(length=longest, padding=lists.padding))
+        return replace(spec, columns={spec.features[0]: Categories(length=longest, padding=lists.padding)})
     if not depth:
         described: DataSpec = IMAGE_RULES["files"](spec, source, kind, known, side)
         return described
@@ -91,14 +90,6 @@ def describe_arrays(
     elif not (side and depth == 2 and (shape := profile().shape)):
         return spec
     return replace(spec, shape=(*shape, 1) if side and len(shape) == 2 else shape)
-
-
-def _learn_vocabulary(spec: DataSpec, kind: Categories) -> DataSpec:
-    """Return `spec` with its only feature set to the column kind `kind`, whose vocabulary is learned from the data.
-
-    By default, rare tokens share the out-of-vocabulary embedding, so that this embedding is trained too.
-    """
-    return fill_identifier_defaults(replace(spec, columns={spec.features[0]: kind}))
 
 
 def _describe_steps(

@@ -42,7 +42,7 @@ from sparkdl.data.tabular.string_columns import (
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text_labels import find_label_unit
-from sparkdl.defaults.columns import Inference, fill_identifier_defaults, may_detect_text
+from sparkdl.defaults.columns import Inference, may_detect_text
 from sparkdl.defaults.sources import Source as RuleSource
 
 log = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ def infer_column_kinds(
         guessed.update(f.name for f in fields if f.name in possible_codes)
     if is_numeric and spec.numbers is None and (guessed or any(map(holds_integer_categories, fields))):
         # `numbers` makes the features a table instead of an array, and standardizes the other columns.
-        spec = fill_identifier_defaults(replace(spec, numbers=Number(), standardize=False))
+        spec = replace(spec, numbers=Number(), standardize=False)
         guessed.update(f.name for f in fields if holds_integer_categories(f))
     if marks_ambiguous:
         guessed.update(name for name in strings if holds_padded_integers(name, sample[name], spec.missing))
@@ -116,9 +116,13 @@ def _guess_string_kinds(
             kind = choose_kind(name, findings, replace(numbers or Number(), format="decimal-point"))
         if name in units:
             kind = apply_unit(kind, units[name], findings)
-        if is_lenient and isinstance(kind, Number):  # as a category, the column would accept any later value
-            kind = replace(kind, markers=(*kind.markers, ANY_WORD))
         are_codes = marks_ambiguous and name in plain and holds_numeric_codes(name, findings, kind)
+        if isinstance(kind, Number):
+            # The model must not spell out a rare word. As a category, a lenient column would accept any later value.
+            given = numbers.markers if numbers else ()
+            kept = [word for word in kind.markers if word in given or findings["word", word] >= spec.min_stored_rows]
+            if is_lenient or len(kept) < len(kind.markers):
+                kind = replace(kind, markers=(*kept, ANY_WORD))
         if kind is not None and not are_codes:
             yield name, kind
             if isinstance(kind, Number):

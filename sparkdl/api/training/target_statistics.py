@@ -36,7 +36,7 @@ def add_target_statistics(
     """Fit the target statistics of a new model, or update those of a stored one, in `shards.info`.
 
     `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set. It then gets them if,
-    in some column, values with 2 to 49 rows make up a tenth of the rows and explain 2 % of the label's variance beyond
+    in some column, values with 3 to 49 rows make up a tenth of the rows and explain 2 % of the label's variance beyond
     a linear model of the numeric columns. A large table instead gets the groups that predict the label. With `chosen`,
     the model gets those groups.
 
@@ -45,9 +45,8 @@ def add_target_statistics(
     """
     info = shards.info
     encoder = info.preprocess
-    if isinstance(encoder, TableEncoder) and encoder.statistics is not None and start.has_other_rows(info):
-        recounted = encoder.statistics.with_totals(sum_labels(encoder.statistics, shards, backend))
-        shards.info = replace_statistics(info, recounted)  # type: ignore[misc]
+    if isinstance(encoder, TableEncoder) and encoder.statistics is not None and start.checkpoint is not None:
+        shards.info = replace_statistics(info, _resume(encoder.statistics, start, shards, backend))  # type: ignore[misc]
     if not isinstance(encoder, TableEncoder) or encoder.value_counts is None:
         return
     statistics = encoder.statistics
@@ -88,6 +87,16 @@ def count_new_rows(info: DataInfo, rows: Any, *, replaces: bool = False) -> Data
     return replace_statistics(info, statistics.with_totals(totals if replaces else statistics.totals.add(totals)))
 
 
+def _resume(statistics: TargetStatistics, start: StartingPoint, shards: Shards, backend: Backend) -> TargetStatistics:
+    """Count the rows of a resumed fit again if they have changed, or if its checkpoint has pooled their folds."""
+    if start.has_other_rows(shards.info):
+        statistics = replace(statistics, min_rows=shards.info.spec.min_stored_rows)
+        return statistics.with_totals(sum_labels(statistics, shards, backend))
+    if statistics.min_rows == 1 or not _has_one_label(shards.info):
+        return statistics
+    return statistics.unite(sum_labels(statistics, shards, backend))
+
+
 def _update(statistics: TargetStatistics, old: DataSpec, shards: Shards, backend: Backend) -> TargetStatistics:
     """Bring the statistics of a model that was trained with `old` up to date with the rows that fine-tune it."""
     info = shards.info
@@ -96,7 +105,7 @@ def _update(statistics: TargetStatistics, old: DataSpec, shards: Shards, backend
     statistics = _add_keys(statistics, info)
     totals = sum_labels(statistics, shards, backend)
     if info.spec.label_columns == old.label_columns:
-        return statistics.with_totals(statistics.totals.unite(totals))
+        return statistics.unite(totals)
     log.warning(
         "the target statistics count only this fit's rows, because the label has changed. If it is the same "
         "quantity, keep the label's name %r",
@@ -149,8 +158,9 @@ def count_unfilled_inputs(info: DataInfo, start: StartingPoint) -> int:
 
 def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:
     counts = get_value_counts(info)
-    grown = {name: Vocabulary.fit(counts[name], 1, MAX_KEYS, old) for name, old in statistics.vocabularies.items()}
-    return replace(statistics, vocabularies=grown)
+    least = info.spec.min_stored_rows
+    grown = {name: Vocabulary.fit(counts[name], least, MAX_KEYS, old) for name, old in statistics.vocabularies.items()}
+    return replace(statistics, vocabularies=grown, min_rows=least)
 
 
 def _warn_of_dropped_cells(statistics: TargetStatistics, spec: DataSpec) -> None:

@@ -16,6 +16,7 @@ from sparkdl.apps.forecasting.frequency import Frequency
 from sparkdl.apps.forecasting.panel import Panel, read_numbers, take
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.data.io.arrow import is_text
+from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks.groups import Frame, GroupFunction, count_values, get_schema, map_groups, summarize_groups
 from sparkdl.tasks.time_columns import detect_time_format
@@ -69,7 +70,8 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     encodings = {name: _fit_scaling(np.array([part["moments"][name] for part in parts])) for name in numbers}
     for name in categories:
         limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
-        encodings[name] = {"values": count_values(data, name, limit)["value"].to_pylist()}
+        counts = count_values(data, name, limit).to_pylist()
+        encodings[name] = {"values": [each["value"] for each in counts if each["count"] >= MIN_STORED_ROWS]}
     negatives = sum(part["negatives"] for part in parts)
     return {
         "frequency": {key: value for key, value in asdict(frequency).items() if value or key != "is_business"},

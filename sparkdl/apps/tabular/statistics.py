@@ -63,11 +63,18 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, fewest_values: int) -
     counts = {name: table for name, table in get_value_counts(info).items() if name in plain}
     counts = {name: table for name, table in counts.items() if len(table) >= fewest_values and _is_short(table)}
     rows = {name: table["count"].to_numpy() for name, table in counts.items()}
-    repeated = [name for name, n in rows.items() if n[n > 1].sum() >= MIN_SHARE * info.train_rows]
+    repeated = [
+        name for name, n in rows.items() if n[n >= _count_fewest_rows(info)].sum() >= MIN_SHARE * info.train_rows
+    ]
     names = sorted(repeated, key=lambda name: -len(rows[name]))
     embedded = sum(measure_vocabularies(encoder.features).values())
     totals = itertools.accumulate(counts[name]["value"][:MAX_KEYS].nbytes for name in names)
     return [name for name, total in zip(names, totals, strict=True) if embedded + total <= limits.MAX_VOCABULARY_BYTES]
+
+
+def _count_fewest_rows(info: DataInfo) -> int:
+    """Return the rows that a value needs for a statistic that one of them can read."""
+    return max(2, info.spec.min_stored_rows)
 
 
 def _list_plain_categories(encoder: TableEncoder) -> list[str]:
@@ -96,7 +103,8 @@ def _fit_predictive_groups(encoder: TableEncoder, shards: Shards, backend: Backe
     if not vocabularies and not times:
         return None
     targets = _choose_targets(info, *_read_sample(shards, backend)[1:])
-    keys = TargetStatistics(vocabularies, (), targets, CellSums.create_empty(len(targets.scales)), times)
+    empty = CellSums.create_empty(len(targets.scales))
+    keys = TargetStatistics(vocabularies, (), targets, empty, times, info.spec.min_stored_rows)
     groups = choose_groups(keys, _list_numeric_inputs(info), shards, backend)
     if not groups:
         return None
@@ -116,7 +124,7 @@ def _remove_unused_keys(statistics: TargetStatistics) -> TargetStatistics:
 
 def _fit_vocabularies(info: DataInfo, names: list[str]) -> dict[str, Vocabulary]:
     counts = get_value_counts(info)
-    return {name: Vocabulary.fit(counts[name], max_size=MAX_KEYS) for name in names}
+    return {name: Vocabulary.fit(counts[name], info.spec.min_stored_rows, MAX_KEYS) for name in names}
 
 
 def _read_sample(shards: Shards, backend: Backend) -> tuple[Array, Array, Array]:
@@ -131,7 +139,7 @@ def _fit_identifiers(names: list[str], shards: Shards, backend: Backend) -> Targ
     info = shards.info
     counts = get_value_counts(info)
     is_forced = bool(info.spec.target_statistics)
-    rare = {name: _select_rare_values(counts[name]) for name in names}
+    rare = {name: _select_rare_values(counts[name], _count_fewest_rows(info)) for name in names}
     rare = {name: table for name, table in rare.items() if _count_rows(table) >= MIN_SHARE * info.train_rows}
     if not rare and not is_forced:
         return None
@@ -145,9 +153,9 @@ def _fit_identifiers(names: list[str], shards: Shards, backend: Backend) -> Targ
     return _count_groups(names, targets, shards, backend)
 
 
-def _select_rare_values(counts: pa.Table) -> pa.Table:
+def _select_rare_values(counts: pa.Table, fewest_rows: int) -> pa.Table:
     rows = counts["count"].to_numpy()
-    return counts.filter((rows > 1) & (rows < FEW_ROWS))
+    return counts.filter((rows >= fewest_rows) & (rows < FEW_ROWS))
 
 
 def _count_rows(counts: pa.Table) -> int:
@@ -176,9 +184,11 @@ def _count_groups(names: list[str], targets: Targets, shards: Shards, backend: B
     pairs = sorted(itertools.combinations(positions[:MAX_PAIRED_COLUMNS], 2), key=lambda pair: pair[::-1])
     groups = (*((i, 0) for i in positions), *pairs)[:most]
     vocabularies = _fit_vocabularies(shards.info, names)
-    statistics = TargetStatistics(vocabularies, groups, targets, CellSums.create_empty(len(targets.scales)))
+    empty = CellSums.create_empty(len(targets.scales))
+    statistics = TargetStatistics(vocabularies, groups, targets, empty, min_rows=shards.info.spec.min_stored_rows)
     totals = sum_labels(statistics, shards, backend)
-    is_kept = _sum_shared_weights(totals, len(groups)) >= MIN_SHARE * _estimate_total_weight(totals)
+    shared = _sum_shared_weights(totals.drop_rare(statistics.min_rows), len(groups))
+    is_kept = shared >= MIN_SHARE * _estimate_total_weight(totals)
     if not len(totals.cells) or not is_kept.any():
         return None
     statistics = replace(statistics, groups=tuple(itertools.compress(groups, is_kept)))

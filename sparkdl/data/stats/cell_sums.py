@@ -19,7 +19,7 @@ NO_LIMIT = np.iinfo(np.int64).max
 # value, and a fold. A third index above MAX_THIRD_INDEX makes the cell negative, and such cells are never stored.
 INDEX_BITS = 18
 FOLD_BITS = 4
-FOLDS = 8  # a power of two, numbered from 1; a row in fold 0 reads all of them
+FOLDS = 8  # a power of two, numbered from 1; a row in fold 0 reads all of them, and the cells of fold 0
 GROUP_BITS = 6
 MAX_GROUPS = 1 << GROUP_BITS
 MAX_INDEX = (1 << INDEX_BITS) - 1
@@ -43,12 +43,14 @@ class CellSums(NamedTuple):
         sums: Their sums (M, 1 + C).
         limit: The rank from which cells are dropped, for all groups or for each of MAX_GROUPS.
         budget: The most cells of one group. It is not saved.
+        rows: The number of rows (M,) in each cell. It is not saved, and None stands for the weights.
     """
 
     cells: Array
     sums: Array
     limit: int | tuple[int, ...] = NO_LIMIT
     budget: int = NO_LIMIT
+    rows: Array | None = None
 
     @classmethod
     def create_empty(cls, targets: int, budget: int = NO_LIMIT) -> CellSums:
@@ -59,6 +61,11 @@ class CellSums(NamedTuple):
     def groups(self) -> Array:
         """The group (M,) of each cell."""
         return np.asarray((self.cells >> GROUP_SHIFT) & (MAX_GROUPS - 1))
+
+    @property
+    def row_counts(self) -> Array:
+        """The number of rows (M,) in each cell."""
+        return self.sums[:, 0] if self.rows is None else self.rows
 
     @property
     def limits(self) -> Array:
@@ -73,17 +80,44 @@ class CellSums(NamedTuple):
         cells = every.cells.take(order)
         starts = find_runs(cells)
         sums = np.add.reduceat(every.sums.take(order, axis=0), starts, dtype=np.float64)
-        return every._replace(cells=cells.take(starts), sums=sums)._prune()
+        rows = np.add.reduceat(every.row_counts.take(order), starts)
+        return every._replace(cells=cells.take(starts), sums=sums, rows=rows)._prune()
 
     def unite(self, other: CellSums) -> CellSums:
-        """Return each cell's sums from the side with more weight, or else from `other`. No row counts twice."""
-        both = other._concatenate(self)
-        order = np.lexsort((-both.sums[:, 0].astype(np.float32), both.cells))
-        return both.select(order[find_runs(both.cells[order])])._prune()
+        """Return each value's cells from the side with more weight, or else from `other`. No row counts twice."""
+        values = np.concatenate([other.cells, self.cells]) >> FOLD_BITS
+        is_own = np.arange(len(values)) >= len(other.cells)
+        weights = np.concatenate([other.sums[:, 0], self.sums[:, 0]]).astype(np.float32)
+        _, which = np.unique(values, return_inverse=True)
+        own, others = (np.bincount(which, weights * mask).astype(np.float32) for mask in (is_own, ~is_own))
+        is_kept = (own > others)[which] == is_own
+        return other.select(is_kept[~is_own]).add(self.select(is_kept[is_own]))
+
+    def drop_rare(self, min_rows: int) -> CellSums:
+        """Drop the values that have fewer than `min_rows` rows in all folds together."""
+        return self.select(self._sum_over_folds(self.row_counts) >= min_rows)
+
+    def pool_folds(self, min_rows: int) -> CellSums:
+        """Move each value's cells of under `min_rows` rows to fold 0. If their sum has too few, move all its cells."""
+        is_pooled = (self.row_counts < min_rows) | (self.cells & FOLD_MASK == 0)
+        pooled = self._sum_over_folds(self.row_counts * is_pooled)
+        is_pooled |= (pooled > 0) & (pooled < min_rows)
+        return self._replace(cells=np.where(is_pooled, self.cells & ~FOLD_MASK, self.cells)).add()
+
+    def unpool(self, other: CellSums, min_rows: int) -> CellSums:
+        """Take the missing cells of `other` that have under `min_rows` rows out of fold 0. No value's total changes."""
+        is_pooled = np.isin(other.cells & ~FOLD_MASK, self.cells) & ~np.isin(other.cells, self.cells)
+        moved = other.select(is_pooled & (other.row_counts < min_rows))
+        return self.add(moved, CellSums(moved.cells & ~FOLD_MASK, -moved.sums, rows=-moved.row_counts))
+
+    def _sum_over_folds(self, terms: Array) -> Array:
+        """Return for each cell the sum of the terms (M,) of its value's cells."""
+        starts = find_runs(self.cells >> FOLD_BITS)
+        return np.repeat(np.add.reduceat(terms, starts), np.diff(starts, append=len(terms)))
 
     def select(self, chosen: Array) -> CellSums:
         """Return the cells that a mask (M,) or ascending positions select."""
-        return self._replace(cells=self.cells[chosen], sums=self.sums[chosen])
+        return self._replace(cells=self.cells[chosen], sums=self.sums[chosen], rows=self.row_counts[chosen])
 
     def select_groups(self, is_kept: Array) -> CellSums:
         """Return the groups that a mask (G,) selects, numbered from 0 again."""
@@ -97,7 +131,8 @@ class CellSums(NamedTuple):
         parts = (self, *others)
         cells = np.concatenate([part.cells for part in parts])
         sums = np.concatenate([part.sums for part in parts])
-        every = CellSums(cells, sums, budget=min(part.budget for part in parts))
+        rows = np.concatenate([part.row_counts for part in parts])
+        every = CellSums(cells, sums, budget=min(part.budget for part in parts), rows=rows)
         return every._drop_from(np.min([part.limits for part in parts], axis=0))
 
     def _prune(self) -> CellSums:

@@ -218,7 +218,7 @@ def build_channel_normalizer(
 
 
 def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:
-    """Return a summary of the invalid rows that `handle_invalid` permits. Raise DataError if no row remains."""
+    """Describe the number of invalid rows that `handle_invalid` permits. Raise DataError if no row remains."""
     if not stats.rows:
         raise DataError(NO_ROWS)
     summary = describe_invalid_rows(stats.found, stats) if stats.found else ""
@@ -226,7 +226,7 @@ def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str
         log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
     if stats.dropped == stats.rows:
         raise DataError(f"After skipping invalid rows, no usable row is left: {summary} Fix these values in the data.")
-    return summary
+    return summary.partition(" (")[0]  # the model stores it, and the reasons may quote values
 
 
 def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:

@@ -72,12 +72,23 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     for key in ("prompt", "padding"):
         if values.get(key, "") is None:
             del values[key]
+    if isinstance(kind, Category) and kind._pins_default_count:
+        values["has_min_count"] = True
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 
 
 def kind_from_json(data: Mapping[str, Any]) -> Kind:
     """Rebuild a column's encoding settings, such as a `Number` or `Category`, from the output of `kind_to_json`."""
-    return KINDS[data["kind"]](**{key: value for key, value in data.items() if key != "kind"})
+    arguments = data if data.get("has_min_count") else drop_default_count(data)
+    return KINDS[data["kind"]](**{k: value for k, value in arguments.items() if k not in ("kind", "has_min_count")})
+
+
+def drop_default_count(stored: Any) -> Any:
+    """Return a kind's stored form without a `min_count` of the default value, which then counts as omitted."""
+    if not isinstance(stored, Mapping):
+        return stored
+    default = getattr(KINDS.get(stored.get("kind", "")), "min_count", None)
+    return {key: value for key, value in stored.items() if (key, value) != ("min_count", default)}
 
 
 def parse_column_kind(name: str, given: Any) -> Kind:
@@ -91,7 +102,7 @@ def parse_column_kind(name: str, given: Any) -> Kind:
     if not isinstance(arguments, Mapping) or arguments.get("kind") not in KINDS:
         raise ConfigError(f"data.columns: the kind of {name!r} must be one of {', '.join(KINDS)}; got {given!r}.")
     with reraise_as(ConfigError, f"data.columns has invalid settings for column {name!r}", TypeError, ValueError):
-        return kind_from_json(arguments)
+        return KINDS[arguments["kind"]](**{key: value for key, value in arguments.items() if key != "kind"})
 
 
 def has_same_encoding(a: Kind, b: Kind) -> bool:

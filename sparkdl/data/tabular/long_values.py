@@ -12,7 +12,9 @@ from sparkdl import limits
 from sparkdl._typing import Array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.column_types import Category
+from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.vocabulary import LONG_BYTES
+from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import DataError
 
 MAX_TRACKED = 1 << 19  # values per column; pruning never leaves fewer
@@ -36,8 +38,9 @@ class VocabularyGuard:
     """
 
     def __init__(self, packing: RowStorageSpec) -> None:
+        default = max(packing.spec.min_category_count, packing.spec.min_stored_rows)
         self._min_counts = {
-            column.name: kind.min_count if kind.min_count > 1 else packing.spec.min_category_count
+            column.name: default if is_omitted(kind.min_count) else kind.min_count
             for column in (packing.features.table if packing.learns_vocabularies else ())
             if isinstance(kind := column.kind, Category) and not kind.hash and not kind.size
         }
@@ -51,7 +54,7 @@ class VocabularyGuard:
             if values.nbytes <= LONG_BYTES * len(values):
                 continue
             counts = self._counts[name]
-            rows = np.bincount(which[is_training].ravel() + 1, minlength=len(values) + 1)[1:]
+            rows = EncodedCategories(values, which[is_training]).count_rows()
             for index in np.flatnonzero(rows)[: max(0, MAX_TRACKED - len(counts))]:
                 value = values[index].as_buffer().to_pybytes()
                 key = hash(value)

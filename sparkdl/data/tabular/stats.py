@@ -29,7 +29,7 @@ class TableStats:
         sample: Row sample of the numeric columns, for quantiles.
         weights: The sample weights of the rows in `sample`, if the statistics are weighted.
         steps: Moments of each sequence column, and of each frozen encoder's outputs.
-        counts: Value counts of each categorical column.
+        counts: Number of rows with each value of each categorical column.
         codes: Corrections to `counts` by hash code, for duplicate rows that moved between training and validation.
         missing: Number of missing values in each column.
         truncated: Number of values in each variable-length column that were too long.
@@ -83,10 +83,9 @@ class TableStats:
             stored = x[f"f{i}"]
             is_missing = kind.find_missing(stored)
             if kind.has_vocabulary:
-                values, which = _dictionary_encode_hashes(stored) if categories is None else categories[column.name]
-                rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
+                coded = _dictionary_encode_hashes(stored) if categories is None else categories[column.name]
                 counts = self.codes if categories is None else self.counts
-                counts.setdefault(column.name, ValueCounts()).add(values, sign * rows)
+                counts.setdefault(column.name, ValueCounts()).add(coded.values, sign * coded.count_rows())
             if kind.statistic == "moments":
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), sign=sign)
             if column.is_variable_length:

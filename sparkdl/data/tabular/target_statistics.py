@@ -3,6 +3,9 @@
 Each row belongs to a fold, by a hash of its features, so duplicates share one whatever their labels. The sums are kept
 by fold. A row of a fit reads those of the other folds, and a row that is scored reads them all.
 
+Values with too few rows have no sums. A saved model adds up the folds with too few rows in fold 0. The rows of a later
+fit may be among those, so they read each other's sums instead.
+
 The statistics are the last network input. It starts with the row's fold and its keys, the indices of its categories and
 times, scaled down so far that no network notices them. Code that has only encoded rows can thus compute the statistics
 again.
@@ -36,11 +39,12 @@ Batch = tuple[Array, Array, Array | None]
 Group = tuple[int, ...]
 
 # By a row's fold and the bits of a cell's folds: how far the row's inputs are from the first ones of the cell.
+_RUN_SHIFT = cell_sums.FOLDS + 1
 _FOLD_OFFSETS = np.array(
     [
-        (bits % (1 << fold)).bit_count() * (bits << 1 >> fold & 1)
-        for fold in range(cell_sums.FOLDS + 1)
-        for bits in range(1 << cell_sums.FOLDS)
+        fold and ((bits % (2 << fold)).bit_count() if bits >> fold & 1 else bits & 1)
+        for fold in range(_RUN_SHIFT)
+        for bits in range(1 << _RUN_SHIFT)
     ]
 )
 
@@ -80,6 +84,7 @@ class _Table(NamedTuple):
         runs: For no cell and for each of them (1 + K,), its first position in `values`, above a bit for each fold in
             which the cell has rows.
         values: Zeros, and for each cell the inputs from all folds, followed by those without each fold that has rows.
+            The latter also leave out fold 0.
     """
 
     cells: CellIndex
@@ -100,6 +105,7 @@ class TargetStatistics:
         targets: The encoding of the labels.
         totals: The sums by group, keys and fold.
         times: The keys of time columns, which follow those of the vocabularies.
+        min_rows: The fewest rows of a sum that is saved.
     """
 
     vocabularies: Mapping[str, Vocabulary]
@@ -107,6 +113,7 @@ class TargetStatistics:
     targets: Targets
     totals: cell_sums.CellSums
     times: tuple[TimeKey, ...] = ()
+    min_rows: int = 1
 
     @property
     def input_spec(self) -> Input:
@@ -152,8 +159,8 @@ class TargetStatistics:
         table = self._table
         cells = compute_cells(keys, self.groups)
         runs = table.runs.take(table.cells.find(cells & ~cell_sums.FOLD_MASK))
-        fold_keys = (runs & (1 << cell_sums.FOLDS) - 1) | (cells & cell_sums.FOLD_MASK) << cell_sums.FOLDS
-        at = (runs >> cell_sums.FOLDS) + _FOLD_OFFSETS.take(fold_keys)
+        fold_keys = (runs & (1 << _RUN_SHIFT) - 1) | (cells & cell_sums.FOLD_MASK) << _RUN_SHIFT
+        at = (runs >> _RUN_SHIFT) + _FOLD_OFFSETS.take(fold_keys)
         values: Array = table.values.take(at.T, axis=0)
         return values.reshape(keys.shape[1], self.input_spec.width - self._key_width)
 
@@ -189,20 +196,26 @@ class TargetStatistics:
                 (cells,) = compute_cells(keys, [group])
                 rows = np.flatnonzero(find_known(keys, group, cells) & (terms[:, 0] > 0))
                 grouped = (cells | number << cell_sums.GROUP_SHIFT).take(rows)
-                own.append(cell_sums.CellSums(grouped, terms.take(rows, axis=0)))
+                own.append(cell_sums.CellSums(grouped, terms.take(rows, axis=0), rows=np.ones(len(rows), np.float32)))
                 # Adding sorts the totals again, so it waits for several times as many new cells.
                 if sum(len(part.cells) for part in own) >= max(CHUNK_CELLS, 3 * len(own[0].cells)):
                     own[:] = [empty.add(*own)]
         return empty.add(*(empty.add(*own) for own in parts.values()))
 
     def with_totals(self, totals: cell_sums.CellSums) -> TargetStatistics:
-        """Return these statistics with other sums, rounded as in a saved model."""
+        """Return these statistics with other sums, rounded and without the rare values, as in a saved model."""
+        totals = totals.drop_rare(self.min_rows) if self.min_rows > 1 else totals
         return replace(self, totals=totals._replace(sums=totals.sums.astype(np.float32)))
+
+    def unite(self, totals: cell_sums.CellSums) -> TargetStatistics:
+        """Merge the sums of a fit's rows, which these statistics may or may not contain already."""
+        united = self.totals.pool_folds(self.min_rows).unite(totals)
+        return self.with_totals(united.unpool(totals, self.min_rows))
 
     def measure_gains(self) -> Array:
         """Return for each group the share of the targets' variance that the means of the other folds explain."""
         table = self._table
-        means = np.delete(table.values, table.runs >> cell_sums.FOLDS, axis=0)[:, 1:]
+        means = np.delete(table.values, table.runs >> _RUN_SHIFT, axis=0)[:, 1:]
         weights, sums = np.hsplit(self.totals.sums, [1])
         gains = (means * (2 * (sums - weights * self._prior) - weights * means)).mean(axis=1)
         groups = self.totals.groups
@@ -213,7 +226,7 @@ class TargetStatistics:
         """Return the ascending cells (M,) that a scored row can find, and their inputs (M, 1 + C). Cell 0 is unseen."""
         table = self._table
         cells = np.unique(self.totals.cells & ~cell_sums.FOLD_MASK)
-        return np.insert(cells, 0, 0), table.values[table.runs >> cell_sums.FOLDS]
+        return np.insert(cells, 0, 0), table.values[table.runs >> _RUN_SHIFT]
 
     @property
     def _key_width(self) -> int:
@@ -231,17 +244,19 @@ class TargetStatistics:
         starts = cell_sums.find_runs(cells >> cell_sums.FOLD_BITS)
         firsts = starts + np.arange(1, len(starts) + 1)
         values = np.zeros((1 + len(starts) + len(cells), self.totals.sums.shape[1]), np.float32)
-        runs = np.insert(firsts << cell_sums.FOLDS, 0, 0)
+        runs = np.insert(firsts << _RUN_SHIFT, 0, 0)
         for i in range(0, len(starts), TABLE_CHUNK):  # in parts, since the float64 temporaries are large
             at = slice(i, i + TABLE_CHUNK)
             rows = slice(starts[i], starts[at.stop] if at.stop < len(starts) else len(cells))
             own = starts[at] - starts[i]
             sums = self.totals.sums[rows].astype(np.float64)
             totals = np.add.reduceat(sums, own)
-            others = np.repeat(totals, np.diff(own, append=len(sums)), axis=0) - sums
+            folds = cells[rows] & cell_sums.FOLD_MASK
+            sums[folds == 0] = 0
+            others = np.repeat(np.add.reduceat(sums, own), np.diff(own, append=len(sums)), axis=0) - sums
             inputs = convert_to_inputs(np.insert(others, own, totals, axis=0), self._prior)
             values[firsts[i] : firsts[i] + len(inputs)] = inputs
-            runs[1:][at] |= np.bitwise_or.reduceat(1 << (cells[rows] & cell_sums.FOLD_MASK) >> 1, own)
+            runs[1:][at] |= np.bitwise_or.reduceat(1 << folds, own)
         return _Table(CellIndex(cells[starts] & ~cell_sums.FOLD_MASK), runs, values)
 
     @cached_property
@@ -270,11 +285,12 @@ class TargetStatistics:
             "targets": [list(value) if isinstance(value, tuple) else value for value in self.targets],
             "totals": self._encoded_totals,
             **({"times": [list(key) for key in self.times]} if self.times else {}),
+            **({"min_rows": self.min_rows} if self.min_rows > 1 else {}),
         }
 
     @cached_property
     def _encoded_totals(self) -> dict[str, Any]:
-        return self.totals.to_json()
+        return (self.totals.pool_folds(self.min_rows) if self.min_rows > 1 else self.totals).to_json()
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TargetStatistics:
@@ -284,7 +300,9 @@ class TargetStatistics:
         targets = Targets(tuple(classes), tuple(bounds), tuple(scales), unit)
         totals = cell_sums.CellSums.from_json(data["totals"], len(scales))
         times = tuple(TimeKey(*key) for key in data.get("times", ()))
-        return cls(vocabularies, tuple(map(tuple, data["groups"])), targets, totals, times)
+        return cls(
+            vocabularies, tuple(map(tuple, data["groups"])), targets, totals, times, int(data.get("min_rows", 1))
+        )
 
 
 def convert_to_inputs(sums: Array, prior: Array) -> Array:

@@ -1,4 +1,4 @@
-"""Counts of categories that are carried from run to run, so that rare values are learned and dead ones are dropped."""
+"""Counts of categories that are carried from run to run, so that values accumulate rows and dead ones are dropped."""
 
 from __future__ import annotations
 
@@ -47,6 +47,18 @@ class CategoryHistory:
                 tables[name] = _merge(parts)
         return CategoryHistory(tables)
 
+    def recount_rare(self, info: DataInfo, rows: Frame) -> CategoryHistory:
+        """Count the rare values in all remembered `rows`, since the stored history lacks their earlier ones."""
+        least = info.spec.min_stored_rows
+        if least == 1 or not any(pc.any(pc.less(table["count"], least)).as_py() for table in self.tables.values()):
+            return self
+        tables = dict(self.tables)
+        for name, counts in _count_categories(info, rows).items():
+            if len(counts) and (table := tables.get(name)) is not None:
+                found = counts["count"].take(pc.index_in(table["value"], counts["value"]))
+                tables[name] = _merge([table.set_column(1, "count", pc.max_element_wise(table["count"], found))])
+        return CategoryHistory(tables)
+
     def restart(self, info: DataInfo, rows: Frame) -> CategoryHistory:
         """Match the history to a model that was fitted from scratch. Columns without one are counted in `rows`."""
         vocabularies = get_vocabularies(info)
@@ -73,6 +85,16 @@ class CategoryHistory:
             and name in self.tables
             and pc.mean(pc.is_in(values, self.tables[name]["value"].combine_chunks())).as_py() < 1 - MAX_DEAD_SHARE
         ]
+
+    def drop_rare(self, info: DataInfo) -> CategoryHistory:
+        """Return the history without the values that have too few rows to be stored, unless the model has them."""
+        tables = {}
+        for name, known in get_vocabularies(info).items():
+            if (table := self.tables.get(name)) is not None:
+                is_frequent = pc.greater_equal(table["count"], info.spec.min_stored_rows)
+                is_known = pc.is_in(table["value"], known.cast(table["value"].type))
+                tables[name] = table.filter(pc.or_(is_frequent, is_known))
+        return CategoryHistory(tables)
 
     def to_bytes(self) -> bytes:
         """Serialize the tables as an Arrow stream with one row, which holds a list for each column."""
@@ -139,8 +161,7 @@ def _count_batches(info: DataInfo, names: list[str], batches: Iterator[pa.Record
         columns = expand_vectors(batch, storage.spec, ignored)
         _, found = columns_to_structured_array(storage.features.table, columns, storage.spec.missing, ignored)
         for name in totals.keys() & found.keys():
-            values, which = found[name]
-            totals[name].add(values, np.bincount(which[which >= 0], minlength=len(values)))
+            totals[name].add(found[name].values, found[name].count_rows())
     return json.dumps({name: counts.to_json() for name, counts in totals.items()})
 
 

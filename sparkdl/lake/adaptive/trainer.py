@@ -63,7 +63,7 @@ class AdaptedModel:
         # The verdict describes the slow network, not the average.
         model = self.model if self.state.networks is None else replace(self.model, verdict=None)
         model.save(posixpath.join(folder, "model"))
-        self.state.write(files, folder)
+        replace(self.state, categories=self.state.categories.drop_rare(model.data)).write(files, folder)
 
     def describe(self) -> dict[str, Any]:
         """Describe the training for the run record."""
@@ -162,6 +162,7 @@ class AdaptiveTrainer:
         rows = self._open(selection, self.start)
         new = sample_partitions(rows.train, dict.fromkeys(rows.fresh, 1.0))
         categories = state.categories.add(self.start.data, new, len(selection.window.changes.new))
+        categories = categories.recount_rare(self.start.data, rows.train)
         state = replace(state, scores=self._score_mixtures(selection, state, rows), categories=categories)
         read_history = partial(selection.read_history, self._lake) if selection.rewritten else None
         counted = update_target_statistics(self.start.data, rows.train, selection.window, read_history)

@@ -21,6 +21,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config, TrainingConfig
+from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.omissions import apply_defaults
@@ -121,7 +122,10 @@ class Updater:
         if refit.recipe is not None:
             settings.pop("schedule", None)
         params = rehearsal.decay_weights() if "optimizer" in settings else model.params
-        return self._fit(model, params, "rehearsal", copies, settings)
+        updated = self._fit(model, params, "rehearsal", copies, settings)
+        if max(copies.values()) > 1 and (statistics := get_statistics(model.data)) is not None:
+            return replace(updated, data=replace_statistics(updated.data, statistics))  # the fit has counted copies
+        return updated
 
     def update_networks(self, model: TrainedModel, networks: Array) -> tuple[TrainedModel, Array]:
         """Update the weights (3, P) of three networks like `model`. Return the slow model, and the new weights."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._text import format_table
 from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
+from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.lake.report.charts import draw_drift_histograms
 from sparkdl.lake.validation._labels import find_ruined_labels, has_implausibly_equal_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
@@ -97,6 +98,7 @@ def run_data_quality_checks(
     label: str | tuple[str, ...] | None,
     config: DataQualityChecksConfig,
     reference_statistics: Mapping[str, Any] | None,
+    min_rows: int = MIN_STORED_ROWS,
 ) -> DataQualityReport:
     """Check summary statistics of new training rows against the configured data quality limits.
 
@@ -106,6 +108,7 @@ def run_data_quality_checks(
         label: Label column or columns, which have their own drift limits.
         config: Thresholds at which each check warns or stops the run.
         reference_statistics: Stored statistics of the model version that training starts from, or None.
+        min_rows: The fewest rows of a category that the report and its statistics name. Classes are always named.
     """
     old = ReferenceStatistics() if reference_statistics is None else ReferenceStatistics.from_json(reference_statistics)
     now = profile.build_histograms(old.columns)
@@ -119,7 +122,7 @@ def run_data_quality_checks(
     summaries = name_summaries(profile.contents)
     for name, d in now.items():
         limits = lenient if name in summaries else config
-        measurements += _measure_column_quality(name, profile, d, old.columns.get(name), limits)
+        measurements += _measure_column_quality(name, profile, d, old.columns.get(name), limits, min_rows)
     labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
         name: _measure_drift(name, comparison, old.drift.get(name, ()), config, name in labels)
@@ -132,6 +135,11 @@ def run_data_quality_checks(
         stops.insert(0, f"the new partitions hold {total:,} rows, fewer than checks.min_rows = {config.min_rows:,}.")
     moved = tuple(name for name, check in drift_checks.items() if check.exceeds("warn") or check.exceeds("stop"))
     updated = replace(old.with_new_run(now, rows, drift), contents={**old.contents, **profile.contents})
+    categories = {
+        name: d for name, d in updated.columns.items() if isinstance(d, CategoryCounts) and name not in labels
+    }
+    frequent = {name: d.drop_rare(min_rows) for name, d in categories.items()}
+    updated = replace(updated, columns={**updated.columns, **frequent})
     ruined = {}
     if isinstance(label, str) and profile.labels:
         # A run stores its statistics only if it has accepted all partitions in them.
@@ -185,6 +193,7 @@ def _measure_column_quality(
     current: ColumnHistogram,
     reference: ColumnHistogram | None,
     config: DataQualityChecksConfig,
+    min_rows: int,
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
     total = max(1.0, current.total_row_count)
@@ -204,10 +213,13 @@ def _measure_column_quality(
             )
     elif isinstance(current, CategoryCounts) and isinstance(reference, CategoryCounts):
         new = reference.count_unseen_categories(current)
-        listed = ", ".join([*new][:MAX_LISTED]) + (", ..." if len(new) > MAX_LISTED else "")
+        named = [value for value, rows in new.items() if rows >= min_rows][:MAX_LISTED]
+        listed = ", ".join(named + ["..."] * (len(new) > len(named))) if named else f"{len(new):,} rare ones"
         share = sum(new.values()) / total
+        # The reference's own rare values are not stored, so they look unseen too.
+        excess = share - reference.others / max(1.0, reference.total_row_count)
         yield _DataQualityMeasurement(
-            share, config.unseen, f"{name} has unseen values in {share:.1%} of the rows: {listed}."
+            excess, config.unseen, f"{name} has unseen values in {share:.1%} of the rows: {listed}."
         )
 
 

@@ -89,12 +89,21 @@ class CategoryCounts:
         others = self.others + later.others + both.total() - sum(kept.values())
         return CategoryCounts(kept, self.missing + later.missing, others)
 
+    def drop_rare(self, min_rows: int) -> CategoryCounts:
+        """Count the categories with fewer than `min_rows` rows as `others`."""
+        kept = {value: n for value, n in self.counts.items() if n >= min_rows}
+        return CategoryCounts(kept, self.missing, self.others + sum(self.counts.values()) - sum(kept.values()))
+
     def count_unseen_categories(self, later: CategoryCounts) -> dict[str, int]:
         """Return the row count of each category that occurs in the histogram `later` but not in this one.
 
-        Return {} if this histogram has dropped rare categories, because new ones then cannot be identified.
+        Return {} if this histogram is full, because new categories then cannot be identified.
         """
-        return {} if self.others else {value: n for value, n in later.counts.items() if value not in self.counts}
+        return (
+            {}
+            if len(self.counts) >= MAX_CATEGORIES
+            else {value: n for value, n in later.counts.items() if value not in self.counts}
+        )
 
     def compare_with(self, later: CategoryCounts) -> HistogramComparison:
         """Compare this histogram with a later one. Categories that are rare in this one share a single bucket."""

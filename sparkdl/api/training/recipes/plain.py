@@ -25,7 +25,7 @@ from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.omissions import suggest_defaults
 from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.nn import Reshape, Sequential
@@ -65,7 +65,7 @@ class PlainRecipe(Recipe):
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if self.name in SEQUENCE_NETWORKS and spec.columns:  # tokens that occur once train the embedding of new ones
-            return apply_defaults(spec, min_category_count=2)
+            return suggest_defaults(spec, min_category_count=2)
         return spec
 
     def takes_images(self, spec: DataSpec) -> bool:

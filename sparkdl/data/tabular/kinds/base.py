@@ -61,6 +61,14 @@ class EncodedCategories(NamedTuple):
         """Select rows by a boolean mask or by indices."""
         return EncodedCategories(self.values, self.which[kept])
 
+    def count_rows(self) -> Array:
+        """Count the rows (K,) that hold each of the K values. A list that repeats a value counts once."""
+        which = self.which
+        if which.ndim > 1:
+            which = np.sort(which, axis=1)
+            which = which[np.diff(which, axis=1, prepend=-1) > 0]
+        return np.bincount(which + 1, minlength=len(self.values) + 1)[1:]
+
 
 class ColumnStats(NamedTuple):
     """What a column is fitted from. Statistics that its kind does not ask for are empty."""
@@ -74,6 +82,7 @@ class ColumnStats(NamedTuple):
     min_category_count: int = 1
     legacy_defaults: bool = False
     weights: Array | None = None  # of the rows in `sample`
+    min_stored_rows: int = 1
 
 
 class OnnxColumn(Protocol):

@@ -25,8 +25,9 @@ from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.data.text.words import split_sentences
+from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import DataError
-from sparkdl.fields import COUNT, NATURAL
+from sparkdl.fields import COUNT, NATURAL, OverridableDefaultInt
 from sparkdl.inputs import Input
 from sparkdl.limits import MAX_CATEGORY_BYTES
 
@@ -42,7 +43,8 @@ class Category(Kind):
     Index 0 means missing and 1 means unseen. Known values follow in order of training frequency.
 
     Args:
-        min_count: Values that occur less often are treated as unseen.
+        min_count: Values in fewer rows are treated as unseen. If omitted, `DataSpec.min_category_count` decides, and a
+            value needs at least 3 rows.
         size: Maximum vocabulary size. 0 means no limit.
         hash: If positive, hash the values into this many buckets instead of learning a vocabulary.
         dim: Embedding dimension. 0 lets the network choose.
@@ -50,7 +52,7 @@ class Category(Kind):
             "decimal-comma". That number and the text around it, such as 1.2 and "$#B", become two further inputs.
     """
 
-    min_count: int = field(default=1, metadata=COUNT)
+    min_count: int = field(default=OverridableDefaultInt(1), metadata=COUNT)
     size: int = field(default=0, metadata=NATURAL)
     hash: int = field(default=0, metadata=NATURAL)
     dim: int = field(default=0, metadata=NATURAL)
@@ -59,10 +61,17 @@ class Category(Kind):
     stored_dtype = "u8"
     drift_group: ClassVar[Literal["numbers", "categories", "others"]] = "categories"
     is_refitted = True
+    _omittable_fields = ("min_count",)
+    _dumps_omitted = True
 
     @property
     def has_vocabulary(self) -> bool:
         return not self.hash
+
+    @property
+    def _pins_default_count(self) -> bool:
+        """Whether the user has set `min_count` to its default value, which a stored form must record."""
+        return self.min_count == type(self).min_count and not is_omitted(self.min_count)
 
     def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
         column = super().resolve_column(name, arrow_type)
@@ -124,8 +133,10 @@ class Category(Kind):
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         if stats.counts is None:
             return CategoryFeatureEncoder(column, None)
-        uses_default = (self.min_count, self.size) == (1, 0) and len(stats.counts) > MANY_VALUES
-        min_count = stats.min_category_count if uses_default else self.min_count
+        min_count = self.min_count
+        if is_omitted(min_count) or column.origin:
+            has_many = (min_count, self.size) == (1, 0) and len(stats.counts) > MANY_VALUES
+            min_count = max(stats.min_category_count if has_many else min_count, stats.min_stored_rows)
         vocabulary = Vocabulary.fit(stats.counts, min_count, self.size, stats.initial_vocabulary)
         return CategoryFeatureEncoder(column, vocabulary)
 
@@ -172,10 +183,11 @@ class Words(Categories):
     Scripts without spaces, such as Chinese and Thai, are split into characters.
 
     Args:
-        min_count: Words that occur less often are treated as unseen, which trains the embedding of new words.
+        min_count: Words in fewer rows are treated as unseen, which trains the embedding of new words. If omitted, a
+            word needs 3 rows.
     """
 
-    min_count: int = field(default=2, metadata=COUNT)
+    min_count: int = field(default=OverridableDefaultInt(2), metadata=COUNT)
 
     drift_group = "others"
     noun = "string"

@@ -164,7 +164,8 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
 )
 def test_all_rows_decide_the_kind_of_a_string_column(strings, kind, warning, caplog):
     assert type(read_encoder({"c": strings}).column_kinds["c"]) is kind
-    assert len(caplog.messages) == bool(warning)
+    has_rare_word = "as missing" in warning  # the model does not store it, so reading it warns too
+    assert len(caplog.messages) == bool(warning) + has_rare_word
     assert re.search(warning, caplog.text)
 
 
@@ -177,7 +178,7 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
     if is_file:
         data.to_csv(tmp_path / "a.csv", index=False)
         data = tmp_path / "a.csv"
-    fit(data, features=["c", "kind"]).save(tmp_path / "m")
+    fit(data, features=["c", "kind"], min_category_count=1).save(tmp_path / "m")
     assert ["'on request'" in message for message in caplog.messages] == [True]
     model = sparkdl.load(tmp_path / "m")
     (number, *_), (plain, _) = (each.data.preprocess.features for each in (model, fit(numbers, features=["c", "kind"])))
@@ -278,7 +279,7 @@ def test_thresholds_of_free_text_are_inclusive(words, distinct, rows, is_text):
 
 @pytest.mark.parametrize(("distinct", "kept"), [(100, 100), (101, 1)])
 def test_rare_categories_are_dropped_only_above_100_values(distinct, kept):
-    values = ["ten"] * 10 + ["nine"] * 9 + [f"v{k}" for k in range(distinct - 2)]
+    values = ["ten"] * 10 + ["nine"] * 9 + [f"v{k}" for k in range(distinct - 2)] * 3
     (feature,) = read_encoder({"c": values}, min_category_count=10).features
     assert len(feature.vocabulary.values) == kept
 

@@ -119,7 +119,7 @@ class TestCsv:
 
 def test_oversized_vocabulary_is_rejected_before_training(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_VOCABULARY_BYTES", 1000)
-    data = pa.table({"c": [f"{i:0100d}" for i in range(50)], "y": np.arange(50) % 2})
+    data = pa.table({"c": [f"{i:0100d}" for i in range(50)] * 3, "y": np.arange(150) % 2})
     with pytest.raises(DataError, match=r"largest belongs to column 'c': set min_count, size or hash"):
         fit(data, spec=DataSpec(("c",), "y"))
     assert records.MOST_BYTES >= 4 * (256 << 20), "characters beyond ASCII take six bytes of JSON for two or three"

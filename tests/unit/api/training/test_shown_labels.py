@@ -134,7 +134,7 @@ def test_the_report_shows_recordings_and_texts(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["model.name=cnn", "data.columns.image.encoder=tests/golden/pretrained/resnet"])
-def test_a_job_without_test_rows_shows_decoded_images_only_in_the_report(setting, tmp_path, capsys):
+def test_only_a_requested_report_shows_decoded_images(setting, tmp_path, capsys):
     image = pytest.importorskip("PIL.Image")
     for k in range(20):
         (tmp_path / "in" / "ab"[k % 2]).mkdir(parents=True, exist_ok=True)
@@ -143,6 +143,8 @@ def test_a_job_without_test_rows_shows_decoded_images_only_in_the_report(setting
     assert main(["train", "--data", str(tmp_path / "in"), "--output", str(tmp_path / "model"), *settings]) == 0
     assert "classes (training rows): 'a'" in capsys.readouterr().err
     (record,) = extract_embedded_report_data((tmp_path / "model" / "report.html").read_text())["fits"]
+    assert "data:image/png" not in str(record)
+    (record,) = sparkdl.load(tmp_path / "model").report(str(tmp_path / "in")).fits
     assert {each["label"] for each in record["examples"]} == {"a", "b"}
     for each in record["examples"]:
         pixels = np.asarray(image.open(io.BytesIO(base64.b64decode(each["image"].partition(",")[2]))))

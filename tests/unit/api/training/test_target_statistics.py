@@ -32,6 +32,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 FEATURES = ["user", "item_id", "x"]
 SHORT = {"epochs": 2, "batch_size": 64}
 BRIEF = {"epochs": 1, "batch_size": 512}
+ALL_VALUES = {"min_category_count": 1}
 EFFECTS = np.random.default_rng(0).normal(size=1000)
 
 
@@ -147,10 +148,13 @@ def test_scored_rows_get_the_weighted_means_of_the_training_rows(classes):
     assert len(targets.classes) == (1 if classes == 2 else 3)
     train = rows[:1200]
     found = encode(trained, NEW)
-    for group, names in enumerate((["user"], ["item_id"], ["user", "item_id"])):
+    groups = (["user"], ["item_id"], ["user", "item_id"])
+    counted = [train[train["w"] > 0].groupby(names).filter(lambda own: len(own) >= 3) for names in groups]
+    every = pd.concat(counted)
+    for group, (names, own) in enumerate(zip(groups, counted, strict=True)):
         for i, (label, scale) in enumerate(zip(targets.classes, targets.scales, strict=True), 1):
-            hits = train["y"] == label
-            terms = train[names].assign(n=train["w"] / 10, s=train["w"] / 10 * (hits - np.average(hits, None, train.w)))
+            prior = np.average(every["y"] == label, None, every["w"])
+            terms = own[names].assign(n=own["w"] / 10, s=own["w"] / 10 * ((own["y"] == label) - prior))
             sums = NEW[names].join(terms.groupby(names).sum(), on=names).fillna({"n": 0, "s": 0})
             np.testing.assert_allclose(found[:, group, 0], COUNT_SCALE * np.log1p(sums["n"]), atol=1e-6)
             np.testing.assert_allclose(found[:, group, i], sums["s"] / scale / (sums["n"] + SMOOTHING), atol=1e-3)
@@ -170,7 +174,8 @@ def test_random_labels_of_nearly_unique_ids_stay_at_chance(copies):
     assert len(get_statistics(trained.data).groups) == 2
     assert all(abs(epoch[name] - 0.5) < 0.05 for epoch in trained.history for name in ("auc", "val_auc"))
     assert trained.verdict.metrics["auc"] == pytest.approx(0.5, abs=0.05)
-    assert np.corrcoef(encode(trained, rows)[:, 0, 1], rows["y"])[0, 1] ** 2 > 0.25  # the leak that the fit avoids
+    counts, means = encode(trained, rows)[:, 0].T
+    assert np.corrcoef(means[counts > 0], rows["y"][counts > 0])[0, 1] ** 2 > 0.25  # the leak that the fit avoids
 
 
 def test_a_replayed_row_does_not_read_its_label(tmp_path):
@@ -196,14 +201,14 @@ def test_each_bag_omits_its_validation_rows_and_the_model_counts_all(monkeypatch
         return from_batches(info, train, valid)
 
     monkeypatch.setattr(ShardReader, "from_batches", record)
-    bagged = fit(ROWS, {"name": "tabular", "bags": 2})
+    bagged = fit(ROWS, {"name": "tabular", "bags": 2}, ALL_VALUES)
     ((info, train, valid),) = seen
     own = get_statistics(info).with_totals(get_statistics(info).count([train]))
     expected = valid[0].copy()
     own.refresh(expected)
     np.testing.assert_array_equal(valid[0], expected)
     assert count_rows(bagged) > info.train_rows + 0.9 * len(valid[1])
-    assert np.isfinite(ensemble([bagged, fit(ROWS)]).predict(NEW)).all()
+    assert np.isfinite(ensemble([bagged, fit(ROWS, spec=ALL_VALUES)]).predict(NEW)).all()
 
 
 @pytest.mark.long
@@ -276,8 +281,9 @@ def test_fine_tuning_learns_new_values_and_counts_no_row_twice(model, tmp_path):
 def test_fine_tuning_never_mixes_the_sums_of_two_labels(model, tmp_path, caplog):
     model.save(tmp_path / "model")
     rows = ROWS[:500].assign(z=-ROWS["y"])
-    tuned = fit_briefly(rows, spec={"label": "z"}, weights=tmp_path / "model")
-    assert count_rows(tuned) == tuned.data.train_rows
+    tuned = fit_briefly(rows, spec={"label": "z", "valid_fraction": 0.0}, weights=tmp_path / "model")
+    counts = rows["user"].value_counts()
+    assert count_rows(tuned) == counts[counts >= 3].sum()
     assert "keep the label's name 'y'" in caplog.text
     with pytest.raises(ConfigError, match="model does not fit the data"):
         fit_briefly(rows, spec={"label": ["y", "z"]}, weights=tmp_path / "model")
@@ -316,7 +322,7 @@ def test_retraining_counts_each_new_row_once(tmp_path, policy):
     days = {day: pa.table(draw(day, 600, first_user=0 if day < 5 else 100)) for day in range(1, 8)}
     window = {"policy": policy} | ({"lookback": 2} if policy == "holdout" else {})
     sections = {
-        "data": {"features": FEATURES, "valid_fraction": 0.0},
+        "data": {"features": FEATURES, "valid_fraction": 0.0, **ALL_VALUES},
         "model": {"members": 1, "hidden": 32},
         "window": window,
     }
@@ -344,10 +350,10 @@ def test_spark_and_the_estimator_give_the_same_statistics(spark, model):
 
 
 def test_a_value_with_statistics_but_no_embedding_is_not_reported_as_unseen():
-    rows = draw(1, 3000).assign(user=lambda rows: [f"u{i // 2}" if i < 2900 else f"once{i}" for i in range(len(rows))])
-    model = fit_briefly(rows, spec={"target_statistics": True, "valid_fraction": 0.0, "min_category_count": 2})
-    assert "once2950" not in model.data.preprocess.features[0].vocabulary.values.to_pylist()
-    scored = rows.iloc[:4].assign(user=["u1", "once2950", "stranger", None])
+    rows = draw(1, 3000).assign(user=[f"u{i // 4}" if i < 2900 else f"rare{i // 3}" for i in range(3000)])
+    model = fit_briefly(rows, spec={"target_statistics": True, "valid_fraction": 0.0, "min_category_count": 4})
+    assert "rare980" not in model.data.preprocess.features[0].vocabulary.values.to_pylist()
+    scored = rows.iloc[:4].assign(user=["u1", "rare980", "stranger", None])
     assert model.measure_unseen_categories(scored)["user"] == 0.25
 
 
@@ -362,6 +368,6 @@ def test_the_keys_count_against_the_limit_of_the_vocabularies(monkeypatch):
     encoder = read(ROWS, spec={"target_statistics": True}).preprocess
     assert list(encoder.statistics.vocabularies) == ["user", "item_id"]
     embedded = sum(f.index_vocabulary.values.nbytes for f in encoder.features if f.index_vocabulary)
-    limit = embedded + encoder.statistics.vocabularies["user"].values.nbytes + 200
+    limit = embedded + pa.array(ROWS["user"].unique()).cast(pa.string()).nbytes + 200
     monkeypatch.setattr(sparkdl.limits, "MAX_VOCABULARY_BYTES", limit)
     assert list(get_statistics(read(ROWS, spec={"target_statistics": True})).vocabularies) == ["user"]

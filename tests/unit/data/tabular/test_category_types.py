@@ -24,7 +24,7 @@ def make_rows(values):
 
 
 def fit(values, kind="category", **options):
-    spec = sparkdl.DataSpec(["c"], "y", columns={"c": kind}, task="regression")
+    spec = sparkdl.DataSpec(["c"], "y", columns={"c": kind}, task="regression", min_category_count=1)
     return sparkdl.fit(make_rows(values), "mlp", spec, training={"epochs": 1, "dashboard": False}, workers=1, **options)
 
 

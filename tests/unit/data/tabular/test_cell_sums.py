@@ -58,10 +58,20 @@ def test_the_index_finds_exactly_its_cells(size):
     assert found.ravel().tolist() == [*range(1, size + 1), *[0] * (len(values) - size)]
 
 
-def test_a_union_takes_each_cell_from_the_heavier_side_or_else_the_newer():
-    old = CellSums(np.array([1, 2, 3]), np.array([[2.0, 1], [1, 1], [1, 1]]))
-    new = CellSums(np.array([1, 2, 4]), np.array([[1.0, 0], [1, 0], [1, 0]]))
+def test_a_union_takes_each_value_from_the_heavier_side_or_else_the_newer():
+    old = CellSums(np.array([1, 2, 3]) << FIRST_SHIFT, np.array([[2.0, 1], [1, 1], [1, 1]]))
+    new = CellSums(np.array([1, 2, 4]) << FIRST_SHIFT | 1, np.array([[1.0, 0], [1, 0], [1, 0]]))
     assert old.unite(new).sums.tolist() == [[2, 1], [1, 0], [1, 1], [1, 0]]
+
+
+def test_small_folds_are_pooled_until_every_sum_has_enough_rows():
+    cells = np.repeat([2, 3], 3) << FIRST_SHIFT | np.tile([1, 2, 3], 2)
+    rows = np.array([5.0, 2, 1, 5, 4, 1])
+    sums = CellSums(cells, np.column_stack([10 * rows, np.arange(6)]), rows=rows)
+    pooled = sums.pool_folds(3)
+    assert pooled.cells.tolist() == [2 << FIRST_SHIFT, 2 << FIRST_SHIFT | 1, 3 << FIRST_SHIFT]
+    assert pooled.sums.tolist() == [[30, 3], [50, 0], [100, 12]]
+    assert pooled.unpool(sums, 3).pool_folds(3).to_json() == pooled.to_json()
 
 
 @pytest.mark.parametrize("damage", [{"data": "AAAA"}, {"cells": 3}, {"cells": 10**9}])

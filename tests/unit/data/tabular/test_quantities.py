@@ -175,7 +175,7 @@ def test_a_stray_word_is_missing_and_named(caplog):
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = fit({name: [*values[1:], "unknown"] for name, values in columns.items()})
     for name in columns:
-        assert get_kind(model, name).markers == ("unknown", "<any>"), name
+        assert get_kind(model, name).markers == ("<any>",), name  # a word of one row is not stored
         assert f"column {name!r} is read as numbers, with 'unknown' as missing" in caplog.text
 
 

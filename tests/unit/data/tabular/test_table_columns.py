@@ -43,7 +43,7 @@ def fit_info(tmp_path: Any, column: Any, kind: Any = None, **options: Any) -> Da
     extra = options.pop("extra", {})
     labels = [i % 2 for i in range(len(column))]
     table = pa.table({"c": column, "y": labels, **extra})
-    spec = DataSpec(("c",), "y", columns={} if kind is None else {"c": kind}, **options)
+    spec = DataSpec(("c",), "y", columns={} if kind is None else {"c": kind}, min_category_count=1, **options)
     with write_local_shards(table.to_batches(), spec, 2, tmp_path) as shards:
         return DataInfo.from_json(json.loads(json.dumps(shards.info.to_json())))  # as after saving and loading
 

@@ -1,0 +1,180 @@
+"""A stored model reveals no row: no rare category, no label sum of a few rows, and no example in its folder."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.__main__ import main
+from sparkdl.config import from_dict, to_dict
+from sparkdl.data import Categories, Category, Words
+from sparkdl.data.info import get_statistics
+from sparkdl.data.ml_attributes import METADATA_KEY
+from sparkdl.lake.adaptive.categories import CategoryHistory
+from tests.support.lakes import Nights
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+SECRET = "secret"
+SHOPS = [*"abc" * 20, "thrice", "thrice", "thrice", "twice", "twice", "once"]
+
+
+def fit(rows, net="mlp", spec=(), **options):
+    features = [name for name in rows.schema.names if name not in ("y", "w")]
+    spec = {"features": features, "label": "y", "task": "regression", "valid_fraction": 0.0, **dict(spec)}
+    return sparkdl.fit(rows, net, sparkdl.DataSpec(**spec), **{"epochs": 1, "workers": 1, **options})
+
+
+def make_rows(**columns):
+    return pa.table({**columns, "y": np.arange(len(next(iter(columns.values())))) / 10})
+
+
+def list_rare_values(model):
+    return {"once", "twice", "thrice"} & {*model.data.preprocess.features[0].vocabulary.values.to_pylist()}
+
+
+def find_secrets(folder):
+    def read(path):
+        if path.name != "categories.arrow":
+            return path.read_bytes()
+        return str(
+            [table.to_pylist() for table in CategoryHistory.from_bytes(path.read_bytes()).tables.values()]
+        ).encode()
+
+    return [str(path) for path in folder.rglob("*") if path.is_file() and SECRET.encode() in read(path)]
+
+
+def draw_visits(seed, rows=600):
+    """Draw visits of patients with about six rows each. The first 40 patients come only once."""
+    rng = np.random.default_rng(seed)
+    patient = rng.integers(110, size=rows)
+    names = [f"{SECRET}{seed}-{i}" if i < 40 else f"p{p}" for i, p in enumerate(patient)]
+    return pa.table({"patient": names, "x": rng.normal(size=rows), "y": patient % 7 + rng.random(rows)})
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        ({}, {"thrice"}),
+        ({"columns": {"shop": Category(size=50)}}, {"thrice"}),
+        ({"min_category_count": 2}, {"thrice", "twice"}),
+        ({"columns": {"shop": Category(min_count=1)}}, {"thrice", "twice", "once"}),
+        ({"columns": {"shop": {"kind": "category", "min_count": 1}}}, {"thrice", "twice", "once"}),
+    ],
+    ids=str,
+)
+def test_a_category_needs_three_rows_unless_the_user_says_otherwise(spec, expected, tmp_path):
+    assert list_rare_values(fit(make_rows(shop=SHOPS), spec=spec)) == expected
+    fit(make_rows(shop=SHOPS[:60]), spec=spec).save(tmp_path / "model")
+    assert list_rare_values(fit(make_rows(shop=SHOPS), weights=tmp_path / "model")) == expected
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("category", set()), ({"kind": "category", "min_count": 1}, {"once"})])
+def test_a_dumped_configuration_keeps_the_minimum(kind, expected):
+    config = from_dict({"data": {"train": "rows.csv", "features": ["shop"], "label": "y", "columns": {"shop": kind}}})
+    columns = from_dict(json.loads(json.dumps(to_dict(config)))).data.spec.columns
+    assert list_rare_values(fit(make_rows(shop=SHOPS), spec={"columns": columns})) & {"once"} == expected
+
+
+def test_a_value_that_one_list_repeats_has_one_row():
+    lists = [[shop] * 4 for shop in SHOPS]
+    for values, kind in ((lists, Categories(length=4)), (list(map(" ".join, lists)), Words(length=4))):
+        assert list_rare_values(fit(make_rows(shop=values), spec={"columns": {"shop": kind}})) == {"thrice"}
+
+
+def test_the_labels_of_a_string_indexer_are_stored_only_for_known_categories():
+    names = list(dict.fromkeys(SHOPS))
+    rows = make_rows(shop=[float(names.index(shop)) for shop in SHOPS])
+    field = rows.field(0).with_metadata({METADATA_KEY: json.dumps({"ml_attr": {"type": "nominal", "vals": names}})})
+    rows = rows.set_column(0, field, rows["shop"])
+    model = fit(rows, spec={"columns": {"shop": "category"}})
+    assert model.data.vectors["shop"][""]["values"] == ["a", "b", "c", "thrice", "__unknown", "__unknown"]
+    assert len(model.predict(rows)) == len(rows)
+
+
+def test_no_stored_label_sum_has_fewer_than_three_rows(tmp_path):
+    rows = draw_visits(0)
+    rows = rows.append_column("ward", pa.array([f"w{i % 101}" for i in range(len(rows))]))
+    model = fit(rows, "tabular", {"target_statistics": True}, checkpoints=tmp_path / "checkpoints")
+    model.save(tmp_path / "model")
+    model.save_onnx(tmp_path / "model.onnx")
+    tuned = fit(pa.concat_tables([rows[:200], rows[300:320]]), "tabular", weights=tmp_path / "model")
+    tuned.save(tmp_path / "tuned")
+    assert not find_secrets(tmp_path)
+    for name, trained in (("model", model), ("tuned", tuned)):
+        loaded = sparkdl.load(tmp_path / name)
+        assert get_statistics(loaded.data).totals.sums[:, 0].min() == 3
+        np.testing.assert_array_equal(loaded.predict(rows), trained.predict(rows))
+
+
+def test_a_heavy_row_counts_once(tmp_path):
+    rows = draw_visits(0)
+    rows = rows.append_column("w", pa.array(np.where(np.arange(len(rows)) == 50, 1000.0, 1.0)))
+    fit(rows, "tabular", {"target_statistics": True, "weight": "w"}).save(tmp_path / "model")
+    weights = get_statistics(sparkdl.load(tmp_path / "model").data).totals.sums[:, 0]
+    assert weights.max() >= 1002
+
+
+@pytest.mark.parametrize("policy", ["adaptive", "holdout"])
+def test_a_registry_names_no_rare_value(policy, tmp_path):
+    data = {"features": ["patient", "x"], "target_statistics": True}
+    sections = {"model": {"members": 1, "hidden": 8}, "training": {"epochs": 1}, "window": {"policy": policy}}
+    nights = Nights(tmp_path, {day: draw_visits(day) for day in range(1, 5)}, data=data, **sections)
+    for day in (3, 4):
+        assert not nights.run(day, force=True).record["checks"]["warnings"]
+    assert not find_secrets(tmp_path)
+
+
+def test_a_value_with_one_row_per_run_is_learned_from_the_third(tmp_path):
+    days = {day: make_rows(shop=[*"ab" * 50, *["daily"] * (day > 2)]) for day in range(1, 6)}
+    sections = {"model": {"members": 1, "hidden": 8}, "training": {"epochs": 1}}
+    nights = Nights(tmp_path, days, data={"features": ["shop"], "valid_fraction": 0.0}, **sections)
+    known = []
+    for day in (3, 4, 5):
+        nights.run(day, force=True)
+        known.append("daily" in nights.production.data.preprocess.features[0].vocabulary.values.to_pylist())
+    assert known == [False, False, True]
+
+
+def train(tmp_path, rows, *flags):
+    rows.to_csv(tmp_path / "rows.csv", index=False)
+    quick = ["--set", "training.epochs=1", "--set", "training.dashboard=false", "--set", 'training.backend="threads"']
+    assert main(["train", "--data", f"{tmp_path}/rows.csv", "--output", f"{tmp_path}/model", *quick, *flags]) == 0
+    assert not find_secrets(tmp_path / "model")
+    return (tmp_path / "model/report.html").read_text()
+
+
+@pytest.mark.parametrize("has_test", [False, True])
+def test_the_folder_of_a_text_model_holds_no_text(has_test, tmp_path):
+    texts = [f"{SECRET}{i} writes that the {'ab'[i % 2]} order is late again" for i in range(100)]
+    flags = ["--test", f"{tmp_path}/rows.csv"] * has_test
+    report = train(tmp_path, pd.DataFrame({"text": texts, "y": list("ab" * 50)}), "--label", "y", *flags)
+    assert ('"confusion"' in report) == has_test
+
+
+def test_the_folder_of_a_table_model_quotes_no_value(tmp_path):
+    rows = draw_visits(0).to_pandas().astype({"x": str, "y": str})
+    rows.loc[50, "x"] = f"{SECRET} word"
+    rows.loc[51, "y"] = f"{SECRET} label"
+    flags = ["--task", "regression", "--set", 'data.handle_invalid="skip"', "--test", f"{tmp_path}/rows.csv"]
+    assert '"points":' not in train(tmp_path, rows, "--label", "y", *flags)
+
+
+def test_the_folder_of_a_forecaster_holds_no_series(tmp_path):
+    days = pd.date_range("2024-01-01", periods=60).date
+    rows = pd.concat(pd.DataFrame({"shop": f"{SECRET}{i}", "day": days, "y": np.arange(60) % 7 + i}) for i in range(3))
+    rows["event"] = [f"{SECRET} party", *["none"] * 179]
+    flags = ["--series=shop", "--time=day", "--label=y", "--horizon=3", '--set=timeseries.future=["event"]']
+    assert '"comparison":[' in train(tmp_path, rows, *flags).replace(" ", "")
+
+
+def test_the_folder_of_a_recommender_holds_its_items_but_no_user(tmp_path):
+    rows = pd.DataFrame({"user": [f"{SECRET}{i // 5}" for i in range(200)], "item": [f"i{i % 13}" for i in range(200)]})
+    rows.loc[0, "item"] = "bought once"
+    train(tmp_path, rows, "--user", "user", "--item", "item")
+    assert "bought once" in sparkdl.load(tmp_path / "model")._task.catalog.ids.to_pylist()
