@@ -12,7 +12,11 @@ import pyarrow as pa
 from pyspark.sql import Column, SparkSession
 
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inference.session_zone import list_columns_with_time_zone, restore_session_time_zone
+from sparkdl.api.inference.session_zone import (
+    find_task_time_zone,
+    list_columns_with_time_zone,
+    restore_session_time_zone,
+)
 from sparkdl.api.inference.spark import create_scoring_udf
 from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
 from sparkdl.data.names import match_batch
@@ -48,11 +52,12 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
         )
     names = scorer.data.scoring_spec.required_columns
     case_sensitive = is_case_sensitive(spark)
-    zoned = [] if has_arrow_udf() else list_columns_with_time_zone(scorer.data)
+    zoned = {} if has_arrow_udf() else list_columns_with_time_zone(scorer.data)
     zone = str(spark.conf.get("spark.sql.session.timeZone"))
 
     def build_feature_batch(*columns: pa.Array) -> pa.RecordBatch:
-        return restore_session_time_zone(_build_batch_from_arguments(names, columns, case_sensitive), zoned, zone)
+        batch = _build_batch_from_arguments(names, columns, case_sensitive)
+        return restore_session_time_zone(batch, zoned, find_task_time_zone(zone) or zone)
 
     udf = create_scoring_udf(spark, scorer, build_feature_batch, wanted[0] if len(wanted) == 1 else None)
 

@@ -251,6 +251,13 @@ def test_loading_and_predicting_do_not_import_spark(tmp_path: Path) -> None:
 def test_session_zone_is_restored_around_a_clock_change() -> None:
     instants = pd.date_range("2024-03-09", "2024-03-11", freq="30min", tz="America/New_York")
     batch = restore_session_time_zone(
-        pa.record_batch({"t": pa.array(instants.tz_localize(None))}), ["t"], "America/New_York"
+        pa.record_batch({"t": pa.array(instants.tz_localize(None))}), {"t": "UTC"}, "America/New_York"
     )
     assert batch["t"].to_pylist() == list(instants)
+
+
+def test_a_repeated_local_time_is_refused_unless_the_model_has_the_sessions_zone() -> None:
+    batch = pa.record_batch({"t": pa.array(pd.to_datetime(["2024-11-03 01:30"]))})
+    with pytest.raises(DataError, match="SET TIME ZONE 'Asia/Tokyo'"):
+        restore_session_time_zone(batch, {"t": "Asia/Tokyo"}, "America/New_York")
+    assert restore_session_time_zone(batch, {"t": "America/New_York"}, "America/New_York") == batch
