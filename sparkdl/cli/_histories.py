@@ -72,7 +72,8 @@ def predict_histories(
     paths = [path for path in (args.data, args.future) if path]
     on_spark = on_spark or any(needs_spark_to_read(path, args.format, args.option) for path in paths)
     spark = start_session("sparkdl predict", args.master) if on_spark else None
-    with pin_job(output, output._find_table(spark), paths, args.option) as pins:
+    table = output._find_table(spark)
+    with pin_job(output, table, paths, args.option) as pins:
         future: list[Any]
         data: Any
         if spark is None:
@@ -91,5 +92,11 @@ def predict_histories(
             sources = [open_file_dataset(DataFiles(path, args.format, args.option)) for path in paths]
             write_local_table(result, inputs, sources, output, pins)
         else:
+            from sparkdl.data.spark.columns import quote_column
+            from sparkdl.lake.output.copies import CopiedColumns
+
             output = replace(output, keep=[name for name in result.columns if name in inputs])
-            write_predictions(result, inputs, output, _pins=pins)
+            copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
+            copied = [name for name in output.partition_by if name in result.columns and name in inputs]
+            known = result.select(*map(quote_column, copied))
+            write_predictions(copies.fit(known, result, result.columns).select(result), inputs, output, _pins=pins)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import timezone
 from pathlib import Path
 
 import pyarrow as pa
@@ -21,7 +19,7 @@ from sparkdl.cli._local_scoring import score_files
 from sparkdl.cli._output import PredictionOutputOptions, select_output_columns, write_single_file
 from sparkdl.cli._text_output import format_csv, format_json_lines
 from sparkdl.data.io.arrow import to_spark_compatible_type
-from sparkdl.data.io.copies import map_copied_columns
+from sparkdl.data.io.copies import ORIGINAL, map_copied_columns
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.options import detect_format
 from sparkdl.errors import DataError
@@ -30,8 +28,6 @@ from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import replace_folder
-
-log = logging.getLogger(__name__)
 
 PART_SUFFIXES = {"parquet": "snappy.parquet", "csv": "csv", "json": "json"}
 
@@ -71,14 +67,15 @@ def write_local_predictions(
         if name.lower() in taken:
             raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")
         taken.add(name.lower())
-    read_types = {f.name: to_spark_compatible_type(f.type) for f in files.schema} | dict(files.spark_types)
+    read_types = _choose_copied_types(files, output.format.lower())
     types = {name: read_types[source] for name, source in copies.items()}
-    in_nanoseconds = {f.name for f in files.schema if pa.types.is_timestamp(f.type) and f.type.unit == "ns"}
     types |= {name: to_spark_compatible_type(scorer.arrow_schema.field(key).type) for key, name in added.items()}
-    schema = pa.schema([(name, types[name]) for name in select_output_columns(list(types), inputs, output)])
+    names = select_output_columns(list(types), inputs, output)
+    header = files.choices.detected.get("header", {})
+    schema = pa.schema([(header.get(name, name), types[name]) for name in names], files.schema.metadata)
     uris = [Path(file.path).absolute().as_uri() for file in files._files]
     markers = list_marker_columns(list(types), inputs)
-    require_earlier_predictions(identify(output.path), uris, markers, (), keeps_input={*inputs} <= {*schema.names})
+    require_earlier_predictions(identify(output.path), uris, markers, (), keeps_input={*inputs} <= {*names})
     unseen = Counter[str]()
     sizes = []
 
@@ -89,15 +86,23 @@ def write_local_predictions(
             columns |= {name: scored.field(key) for key, name in added.items()}
             unseen.update(scored.field("unseen").flatten().to_pylist())
             sizes.append(len(scored))
-            for name in in_nanoseconds.intersection(schema.names):
-                if pc.max(pc.nanosecond(columns[name])).as_py():
-                    log.warning("column %r has nanoseconds, but predictions keep times to the microsecond", name)
-                    in_nanoseconds.remove(name)
-            yield pa.record_batch([_cast(columns[field.name], field.type) for field in schema], schema=schema)
+            yield pa.record_batch([_cast(columns[name], types[name]) for name in names], schema=schema)
 
     with score_files(scorer, files, job, output.path) as results:
         _replace_output(schema, build_batches(results), output, pins)
     return {name: count / sum(sizes) for name, count in unseen.items()}
+
+
+def _choose_copied_types(files: FileDataset, file_format: str) -> dict[str, pa.DataType]:
+    """Return the types that Spark would write, except for the stored copies and for times that have nanoseconds."""
+    types = {f.name: f.type if f.name.startswith(ORIGINAL) else to_spark_compatible_type(f.type) for f in files.schema}
+    for name in map_copied_columns(files.schema.names).values():
+        kind = files.schema.field(name).type
+        if not pa.types.is_timestamp(kind) or kind.unit != "ns" or name.startswith(ORIGINAL):
+            continue
+        if any(pc.max(pc.nanosecond(batch[name])).as_py() for batch in files.select([name]).batches()):
+            types[name] = kind if file_format == "parquet" else pa.string()
+    return types | dict(files.spark_types)
 
 
 def write_local_table(
@@ -128,8 +133,8 @@ def _replace_output(
 
 
 def _cast(column: pa.Array, kind: pa.DataType) -> pa.Array:
-    if pa.types.is_timestamp(column.type) and column.type.tz is None and kind.tz:  # Spark assumes the system's zone
-        return pa.array([time and time.astimezone(timezone.utc) for time in column.to_pylist()], kind)
+    if pa.types.is_timestamp(column.type) and pa.types.is_string(kind):
+        return pc.replace_substring(column.cast(kind), " ", "T")
     return column.cast(kind, safe=False)
 
 
@@ -140,12 +145,17 @@ def _write_part_file(
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"part-00000-{uuid.uuid4()}-c000.{PART_SUFFIXES[file_format]}"
     if file_format == "parquet":
-        with pq.ParquetWriter(path, schema, store_schema=False) as writer:
+        with pq.ParquetWriter(path, schema) as writer:
             for batch in batches:
                 writer.write_batch(batch)
     else:
-        escape = all(str(value).lower() != "false" for value in output.options.values())
-        lines = format_csv(schema, batches, escape) if file_format == "csv" else format_json_lines(schema, batches)
+        options = {name.lower(): str(value) for name, value in output.options.items()}
+        disabled = {name for name, value in options.items() if value.lower() == "false"}
+        if file_format == "csv":
+            sep = options.get("sep", ",")
+            lines = format_csv(schema, batches, "escapeformulas" not in disabled, sep, "header" not in disabled)
+        else:
+            lines = format_json_lines(schema, batches, "ignorenullfields" not in disabled)
         with path.open("w", encoding="utf-8", newline="") as file:
             file.writelines(lines)
     (folder / "_SUCCESS").touch()

@@ -19,6 +19,7 @@ import pyarrow as pa
 from sparkdl._counting import COUNTER, RowCounter, show_count, use_value
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.io.files import FileDataset
+from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
 from sparkdl.data.names import select_sources
 from sparkdl.data.row_cost import COPY
 from sparkdl.lake.output.progress import LEAST_PARTS, MIN_ROWS, PART_ROWS, Progress, ScoringJob, warn_not_resumable
@@ -120,12 +121,12 @@ def _continue_scoring(
 def _hash_rows(scorer: Scorer, part: pa.RecordBatch) -> list[bytes]:
     """Return a hash of each row's features, including the size and modification time of any image files they name."""
     keys = []
-    for row in _select_features(scorer, part).to_pylist():
+    features = _select_features(scorer, part)
+    images = select_sources(features.schema.names, list_image_columns(None, scorer.data))
+    for row in features.to_pylist():
         digest = hashlib.sha256(repr(row).encode())
-        for path in (value for value in row.values() if scorer.row_cost.decodes_image and isinstance(value, str)):
-            with suppress(OSError, ValueError):  # the value is not the path of an image
-                status = os.stat(path)
-                digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
+        for value in map(row.get, images):
+            digest.update(stamp_image_file(value.get("path") if isinstance(value, dict) else value).encode())
         keys.append(digest.digest())
     return keys
 

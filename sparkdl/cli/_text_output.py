@@ -15,58 +15,62 @@ import pyarrow as pa
 
 # Text that a spreadsheet would evaluate. Signed numbers, in any notation, and lone signs are harmless.
 FORMULA = r"^(?!\s*(?:[+-][\d., ]*(?:[eE][+-]?\d+)?|-(?i:inf|infinity|nan|-))\s*$)(?=\s*[=+@-])"
-NEEDS_QUOTES = re.compile(r'[",\r\n]|\A\Z')
 
 Formatter = Callable[[Any], str]
 _quote_json: Formatter = json.JSONEncoder(ensure_ascii=False).encode
 
 
-def format_csv(schema: pa.Schema, batches: Iterable[pa.RecordBatch], escape_formulas: bool) -> Iterator[str]:
+def format_csv(
+    schema: pa.Schema, batches: Iterable[pa.RecordBatch], escape_formulas: bool, sep: str = ",", header: bool = True
+) -> Iterator[str]:
     """Yield the header and then one line per row. Nested values are written as JSON."""
     formula = re.compile(FORMULA, re.ASCII)
+    needs_quotes = re.compile(rf'["{re.escape(sep)}\r\n]|\A\Z')
+
+    def quote(text: str) -> str:
+        return '"' + text.replace('"', '""') + '"' if needs_quotes.search(text) else text
 
     def format_text(text: str) -> str:
-        return _quote_csv(f"'{text}" if escape_formulas and formula.match(text) else text)
+        return quote(f"'{text}" if escape_formulas and formula.match(text) else text)
 
     def choose_formatter(kind: pa.DataType) -> Formatter:
         if pa.types.is_nested(kind):
             to_json = _create_json_formatter(kind)
-            return lambda value: _quote_csv(to_json(value))
+            return lambda value: quote(to_json(value))
         if pa.types.is_binary(kind):
             return lambda value: f"[{value.hex(' ').upper()}]"
         scalar = _create_scalar_formatter(kind)
-        return format_text if pa.types.is_string(kind) else lambda value: _quote_csv(scalar(value))
+        return format_text if pa.types.is_string(kind) else lambda value: quote(scalar(value))
 
     formatters = [choose_formatter(kind) for kind in schema.types]
-    yield ",".join(map(format_text, schema.names)) + "\n"
+    if header:
+        yield sep.join(map(format_text, schema.names)) + "\n"
     for batch in batches:
         columns = [
             ["" if value is None else formatter(value) for value in column.to_pylist()]
             for formatter, column in zip(formatters, batch.columns, strict=True)
         ]
-        yield from (",".join(row) + "\n" for row in zip(*columns, strict=True))
+        yield from (sep.join(row) + "\n" for row in zip(*columns, strict=True))
 
 
-def format_json_lines(schema: pa.Schema, batches: Iterable[pa.RecordBatch]) -> Iterator[str]:
-    """Yield one line per row. Null fields are omitted."""
-    format_row = _create_json_formatter(pa.struct(list(schema)))
+def format_json_lines(schema: pa.Schema, batches: Iterable[pa.RecordBatch], omit_nulls: bool = True) -> Iterator[str]:
+    """Yield one line per row."""
+    format_row = _create_json_formatter(pa.struct(list(schema)), omit_nulls)
     for batch in batches:
         yield from (format_row(row) + "\n" for row in batch.to_pylist())
 
 
-def _quote_csv(text: str) -> str:
-    return '"' + text.replace('"', '""') + '"' if NEEDS_QUOTES.search(text) else text
-
-
-def _create_json_formatter(kind: pa.DataType) -> Formatter:
+def _create_json_formatter(kind: pa.DataType, omit_nulls: bool = True) -> Formatter:
     if pa.types.is_struct(kind):
-        fields = [(field.name, _quote_json(field.name), _create_json_formatter(field.type)) for field in kind]
-        return lambda row: _join("{}", (f"{key}:{f(row[name])}" for name, key, f in fields if row[name] is not None))
+        fields = [(f.name, _quote_json(f.name), _create_nullable_formatter(f.type, omit_nulls)) for f in kind]
+        return lambda row: _join(
+            "{}", (f"{key}:{f(row[name])}" for name, key, f in fields if row[name] is not None or not omit_nulls)
+        )
     if pa.types.is_map(kind):
-        item = _create_nullable_formatter(kind.item_type)
+        item = _create_nullable_formatter(kind.item_type, omit_nulls)
         return lambda pairs: _join("{}", (f"{_quote_json(str(key))}:{item(value)}" for key, value in pairs))
     if pa.types.is_list(kind):
-        element = _create_nullable_formatter(kind.value_type)
+        element = _create_nullable_formatter(kind.value_type, omit_nulls)
         return lambda values: _join("[]", map(element, values))
     if pa.types.is_binary(kind):
         return lambda value: f'"{base64.b64encode(value).decode()}"'
@@ -78,8 +82,8 @@ def _create_json_formatter(kind: pa.DataType) -> Formatter:
     return lambda value: _quote_json(scalar(value))
 
 
-def _create_nullable_formatter(kind: pa.DataType) -> Formatter:
-    formatter = _create_json_formatter(kind)
+def _create_nullable_formatter(kind: pa.DataType, omit_nulls: bool) -> Formatter:
+    formatter = _create_json_formatter(kind, omit_nulls)
     return lambda value: "null" if value is None else formatter(value)
 
 

@@ -18,12 +18,12 @@ from sparkdl.cli._output import FILES, PredictionOutputOptions, pin_job, select_
 from sparkdl.cli._text_output import FORMULA
 from sparkdl.data import DataInfo
 from sparkdl.data.io.copies import CopyTarget
-from sparkdl.data.io.options import merge_options
+from sparkdl.data.io.options import detect_format, merge_options
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
-from sparkdl.data.spark.location import locate
+from sparkdl.data.spark.location import escape_glob, locate, to_url
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.lake.output.folders import WRITE_JOB_ID, list_marker_columns, require_earlier_predictions
@@ -34,6 +34,7 @@ from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.storage.folders import replace_folder
+from sparkdl.storage.location import PART_FILE
 from sparkdl.storage.pinning import pin_files
 from sparkdl.tasks.registry import get_task
 
@@ -102,9 +103,30 @@ def write_predictions(
             _try_writing(scored.limit(0), names, output, table)
             scored = compute()
         if table is None:
+            if output.format == "csv" and output.partition_by:
+                scored, names = _align_with_header(scored, names, output)
             _write_files(scored, names, output, pins)
         else:
             table.write(scored.select(*map(quote_column, names)), output.partition_by, input_rows, pins)
+
+
+def _align_with_header(
+    scored: DataFrame, names: Sequence[str], output: PredictionOutputOptions
+) -> tuple[DataFrame, list[str]]:
+    """Put the columns of a folder's earlier CSV files first, as null if necessary. Spark reads them by position."""
+    spark = scored.sparkSession
+    folder = locate(spark, output.path)
+    parts = [name for name in folder.contents if PART_FILE.fullmatch(name) and detect_format([name]) == "csv"]
+    options = {name.lower(): str(value) for name, value in merge_options(STANDARD_CSV, output.options).items()}
+    if not parts or options["header"].lower() == "false":
+        return scored, list(names)
+    url = escape_glob(to_url(spark, f"{folder.path}/{parts[-1]}"))
+    with translate_spark_errors():
+        header = spark.read.options(**options).csv(url).columns
+    own = {spelling.lower(): name for name in names for spelling in (name, re.sub(FORMULA, "'", name))}
+    first = [own.get(name.lower(), name) for name in header]
+    absent = {name: F.lit(None).cast("string") for name in first if name not in names}
+    return scored.withColumns(absent), list(dict.fromkeys([*first, *names]))
 
 
 def _try_writing(

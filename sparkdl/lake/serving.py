@@ -20,6 +20,7 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config import LakeConfig
 from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.credentials import SQL_MASK, is_masked, redact
+from sparkdl.data.io.copies import map_copied_columns
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
@@ -212,7 +213,8 @@ def score_partition(
         if not keeps_input_rows:
             partition = source.read(manifest, [value]).select(quote_column(config.partition).alias(column))
             scored = features = scored.crossJoin(F.broadcast(partition.limit(1)))
-        copies.warn_about_changes(copies.select(scored), (), ())
+        known = features if keeps_input_rows else partition.limit(1)
+        copies = copies.fit(known, scored, [name for name in map_copied_columns(scored.columns) if name != column])
         if table is None:
             check_file_options(spark, "parquet", options or {}, writing=True)
             require_earlier_predictions(locate(spark, str(out)), scored, [task.result_column], [column], value=value)

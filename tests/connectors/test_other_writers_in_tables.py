@@ -64,7 +64,10 @@ def test_only_the_written_partitions_conflict(spark, workspace, table):
     with other_writer(copy_a_row_to(2), PINNED):
         assert is_conflict(run_command(*command))
     assert spark.table(name).count() == 101
-    with other_writer(copy_a_row_to(3), PINNED):
+    with other_writer(copy_a_row_to(2), CHECKED):
+        assert is_conflict(run_command(*command))
+    assert spark.table(name).count() == 102
+    with other_writer(copy_a_row_to(3), CHECKED):
         require_success(*command)
     assert dict(spark.table(name).groupBy("day").count().collect()) == {2: 100, 3: 1}
 

@@ -105,6 +105,8 @@ def test_catalog_table_is_written_by_name(spark, workspace, name, provider):
     spark.sql(f"CREATE TABLE {name} USING {provider} PARTITIONED BY (day) AS {earlier}")
     assert run_command(*workspace.predict(name)).code == 2
     command = workspace.predict(name, "--partition-by", "day", "--overwrite")
+    assert "have values in column 'note'" in run_command(*command).text
+    spark.sql(f"UPDATE {name} SET note = NULL WHERE day = 2")
     if provider == "iceberg":
         assert "ADD COLUMNS (probability array<double>)" in run_command(*command).text
         spark.sql(f"ALTER TABLE {name} ADD COLUMN probability array<double>")
@@ -153,15 +155,11 @@ def test_copy_of_an_iceberg_table_is_not_written(spark, warehouse, tmp_path):
         write(spark, EARLIER, copy)
 
 
-def test_a_session_with_dynamic_overwrite_keeps_other_partitions_and_warns(spark, tmp_path, caplog):
+def test_a_session_with_dynamic_overwrite_does_not_keep_stale_partitions(spark, tmp_path):
     table = f"delta.`{tmp_path / 'out'}`"
     spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) AS {EARLIER}")
     with override_setting(spark, "spark.sql.sources.partitionOverwriteMode", "dynamic"):
         write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out")
-        assert count_by_prediction(spark, table) == {True: 200, False: 100}
-        assert "partitionOverwriteMode=static" in caplog.text
-        static = {"partitionOverwriteMode": "static"}
-        write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out", options=static)
     assert count_by_prediction(spark, table) == {False: 100}
 
 

@@ -8,6 +8,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from PIL import Image
 from pyspark.sql import functions as F
 
 import sparkdl
@@ -125,6 +126,24 @@ def test_a_stopped_job_continues_and_gives_the_same_output(folder, count_rows, c
     assert written[["id", "text"]].equals(REVIEWS)
     expected = sparkdl.load(folder / "model").predict(REVIEWS).max(axis=1)
     assert written.prediction_probability.to_numpy() == pytest.approx(expected, abs=1e-5)
+
+
+def test_a_changed_image_at_the_same_path_is_scored_again(count_rows, tmp_path, monkeypatch):
+    monkeypatch.setattr("sparkdl.data.row_cost.EXPENSIVE_OPERATIONS", 0)
+    rows = pd.DataFrame({"image": [str(tmp_path / f"{row}.png") for row in range(FEW_ROWS)]})
+    rows.to_parquet(tmp_path / "in.parquet")
+
+    def paint(first):
+        for row, path in enumerate(rows.image):
+            Image.new("L", (4, 4), first + row % 100).save(path)
+
+    paint(0)
+    spec = sparkdl.DataSpec(["image"], "y", image="encoded", shape=(4, 4, 1))
+    model = sparkdl.fit(rows.assign(y=rows.index % 2 > 0), "mlp", spec, epochs=1, workers=1)
+    model.save(tmp_path / "model")
+    count_rows(lambda: run(tmp_path, "out"), 200)
+    paint(150)
+    assert count_rows(lambda: run(tmp_path, "out")) == FEW_ROWS
 
 
 def test_changed_rows_are_scored_again(folder, count_rows):

@@ -20,6 +20,7 @@ import posixpath
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 import sparkdl
 from sparkdl.api.inference.embeddings import create_extractor
@@ -28,9 +29,10 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._histories import predict_histories
+from sparkdl.cli._in_place import keep_input, replaces_input, require_other_file
 from sparkdl.cli._local_predictions import is_parquet_folder, needs_spark_to_write, write_local_predictions
 from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
-from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix, pin_job
+from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix, pin_job, select_output_columns
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_key_value_option,
@@ -178,10 +180,10 @@ def _score_files(args: argparse.Namespace) -> str:
 def _score_histories(
     args: argparse.Namespace, model: sparkdl.TrainedModel, output: PredictionOutputOptions, spark: SparkSession | None
 ) -> None:
+    if replaces_input(args.data, args.out):
+        raise ConfigError(f"Writing to {args.out} would replace the input. Choose another output path.")
     if spark is not None:
         output = _choose_output(args, spark)
-        if _is_in_place(args, spark):
-            raise ConfigError(f"Writing to {args.out} would replace the input. Choose another output path.")
     predict_histories(args, model, output, on_spark=spark is not None)
 
 
@@ -231,12 +233,18 @@ def _score_without_spark(
 ) -> dict[str, float] | None:
     """Write the predictions and return the fractions of unseen categories, or return None if the input needs Spark."""
     source = DataFiles(args.data, args.format, args.option)
-    with pin_job(output, None, [args.data], args.option, in_place=is_within(args.data, args.out)) as pins:
-        files = model._task.open_local_files(model.data, source, CopyTarget(output.format.lower()))
+    in_place = replaces_input(args.data, args.out)
+    with pin_job(output, None, [args.data], args.option, in_place=in_place) as pins:
+        target = CopyTarget(output.format.lower(), replaces_input=in_place)
+        files = model._task.open_local_files(model.data, source, target)
         if files is None:
             return None
         pins.verify_input()
         files.require_columns(model.data.scoring_spec.required_columns, args.data)
+        if in_place:
+            output = keep_input(output, list(map_copied_columns(files.schema.names)), files.choices)
+        elif output.single_file:
+            require_other_file(output, args.data, (file.path for file in files._files))
         scorer = _create_scorer(args, model, files.schema.names, is_table=False)
         return write_local_predictions(scorer, files, output, pins, job=_describe_job(args, scorer))
 
@@ -250,6 +258,7 @@ def _describe_job(args: argparse.Namespace, scorer: Scorer) -> ScoringJob:
 def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: SparkSession) -> dict[str, float]:
     from sparkdl.api.inference.spark import transform
     from sparkdl.cli.predicting import read_with_training_schema, write_predictions
+    from sparkdl.data.spark.files import get_saved_reader_settings
     from sparkdl.data.spark.image_files import CONTENT_KEY
     from sparkdl.lake.output.copies import CopiedColumns
     from sparkdl.lake.output.resuming import ResumableScoring
@@ -260,7 +269,8 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
     is_table = table is not None or output.format.lower() not in FILES
     with pin_job(output, table, [args.data], args.option, in_place=in_place) as pins:
         copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
-        rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=copies.target)
+        target = replace(copies.target, replaces_input=replaces_input(args.data, args.out))
+        rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=target)
         pins.verify_input()
         scorer = _create_scorer(args, model, rows.columns, is_table=is_table)
         if in_place and table is not None and table.format == "iceberg":
@@ -270,24 +280,33 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
             return transform(part, scorer, split=split, vectors=False).drop(UNSEEN_COLUMN)
 
         scored = score(rows, split=not scorer.row_cost.is_expensive)  # `ResumableScoring` splits those rows
-        unseen = model.measure_unseen_categories(rows)
         inputs = list(map_copied_columns(rows.columns))
         if output.keep is None:  # the paths identify the images of a folder
             images = {field.name for field in rows.schema if CONTENT_KEY in field.metadata}
             output = replace(output, keep=[name for name in inputs if name not in images])
-        copied = copies.select(rows)
-        copies.warn_about_changes(copies.select(scored), output.keep or (), inputs)
-        copies.warn_about_empty_partition_values(copied)
+        choices = get_saved_reader_settings(rows) if target.replaces_input else None
+        if target.replaces_input:
+            output = keep_input(output, inputs, choices)
+        elif output.single_file:
+            require_other_file(output, args.data, map(unquote, rows.inputFiles()))
+        written = select_output_columns(list(map_copied_columns(scored.columns)), inputs, output)
+        copies = copies.fit(rows, scored, written)
+        unseen = model.measure_unseen_categories(rows)
+        header = {} if choices is None or output.partition_by else choices.detected.get("header", {})
+
+        def copy(part: DataFrame) -> DataFrame:
+            return copies.select(part, header)
+
         with ResumableScoring(
             _describe_job(args, scorer), scorer, score, output.path, table, output.options
         ) as scoring:
             write_predictions(
-                copies.select(scored),
-                inputs,
-                output,
-                input_rows=copied,
+                copy(scored),
+                [header.get(name, name) for name in inputs],
+                replace(output, keep=None) if header else output,
+                input_rows=copy(rows),
                 in_place=in_place,
-                compute=(lambda: copies.select(scoring.run(rows, scored))) if scorer.row_cost.is_expensive else None,
+                compute=(lambda: copy(scoring.run(rows, scored))) if scorer.row_cost.is_expensive else None,
                 _pins=pins,
             )
     return unseen

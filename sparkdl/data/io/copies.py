@@ -1,7 +1,8 @@
-"""Faithful copies of text columns in predictions.
+"""Faithful copies of the input's columns in predictions.
 
 The model needs `1.10` as a number, but the output needs the text. So for each column that parsing would alter, the
-reader adds a second column with the original text, which replaces the first one after scoring.
+reader adds a second column with the original text, which replaces the first one after scoring. If the output replaces
+the input, the reader also refuses a file with content that the output would lack.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.errors import ConfigError
 
 log = get_reader_logger(__name__)
 
@@ -83,6 +85,7 @@ class CopyTarget:
         text_columns: The columns that an existing output stores as strings, in lower case.
         typed_columns: The columns that it stores with another type, in lower case.
         integer_folders: Its partition columns whose folders have plain integers so far, in lower case.
+        replaces_input: Whether the output takes the place of the input, and is then the only copy of its content.
     """
 
     format: str
@@ -90,6 +93,12 @@ class CopyTarget:
     text_columns: frozenset[str] = frozenset()
     typed_columns: frozenset[str] = frozenset()
     integer_folders: frozenset[str] = frozenset()
+    replaces_input: bool = False
+
+    def require_column_types(self, input_format: str) -> None:
+        """Raise ConfigError if text files would replace an input whose format stores column types."""
+        if self.replaces_input and self.format in ("csv", "json", "text", "xml") and self.format != input_format:
+            raise build_loss_error(f"the column types of its {input_format} files, because the output is {self.format}")
 
     def needs_original(
         self, name: str, kind: pa.DataType, spellings: frozenset[str], *, is_parsed_on_purpose: bool, is_json: bool
@@ -111,13 +120,14 @@ class CopyTarget:
         if not is_partition and self.format == "json" and (is_json or pa.types.is_temporal(kind)):
             return True
         if pa.types.is_string(kind):
-            return False
-        if is_parsed_on_purpose:
+            return self.replaces_input
+        may_lose_digits = "long" in spellings or pa.types.is_timestamp(kind)
+        if is_parsed_on_purpose and not (self.replaces_input and may_lose_digits):
             has_leading_zeros = "leading zero" in spellings and not pa.types.is_temporal(kind)
             return has_leading_zeros and name.lower() not in self.typed_columns | self.integer_folders
         if _is_exact(spellings, kind):
             return False
-        if name.lower() not in self.typed_columns or "identifier" in spellings:
+        if name.lower() not in self.typed_columns or spellings & {"identifier", "long"}:
             return True
         log.warning(
             "The existing output does not store column %r as text, so spellings such as trailing zeros are not kept. "
@@ -140,7 +150,12 @@ class CopyTarget:
             return True
         if name.lower() in self.typed_columns | self.integer_folders:  # month=01 must replace the earlier month=1
             return len({text.lstrip("0") for text in texts}) < len(texts)
-        return find_spellings(pa.array(list(texts))) not in ({"whole"}, {"whole", "long"}, {"date"}, {"time"})
+        return find_spellings(pa.array(list(texts))) not in ({"whole"}, {"whole", "long"}, {"date"})
+
+
+def build_loss_error(loss: str) -> ConfigError:
+    """Build the error for scoring in place that would not keep `loss`, such as "its title rows"."""
+    return ConfigError(f"The predictions would replace the input, and lose {loss}. Choose another output path.")
 
 
 def map_copied_columns(names: Collection[str]) -> dict[str, str]:

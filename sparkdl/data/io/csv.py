@@ -78,6 +78,8 @@ def detect_separator_and_header(
     names = _make_unique_column_names(fields if options.header else [""] * len(fields), expected_names, state.path)
     has_quoted_header = options.header and options.quote.encode() in head[:end]
     layout = replace(layout, may_be_unquoted=sep == "\t" and not has_quoted_header and not options.multiline)
+    if options.header and tuple(fields) != names:
+        layout = replace(layout, header=tuple(fields))
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 

@@ -40,6 +40,7 @@ class TextFileLayout:
         is_unquoted: Whether parsing has shown that the file's quotes are ordinary characters.
         word_sep: The field separator of a file with one word per line and blank lines between its sentences.
         sentence_column: The sentence ID column of a table with one word per row.
+        header: The fields of the header, if they differ from `names`.
     """
 
     encoding: str | None = None
@@ -55,6 +56,7 @@ class TextFileLayout:
     is_unquoted: bool = False
     word_sep: str = ""
     sentence_column: str = ""
+    header: tuple[str, ...] = ()
 
 
 @dataclass
@@ -67,6 +69,7 @@ class TextParserState:
         multiline: Whether any record contained a line break.
         dropped: Number of malformed rows that were skipped.
         warnings: Messages for the driver to log.
+        uses_fallback_encoding: Whether any text was not valid UTF-8.
     """
 
     path: str
@@ -74,6 +77,7 @@ class TextParserState:
     multiline: bool = False
     dropped: int = 0
     warnings: set[str] = field(default_factory=set)
+    uses_fallback_encoding: bool = False
 
     def format_location(self, block: bytes = b"", offset: int = 0) -> str:
         """Return "PATH, line N" for a byte offset in the current block."""
@@ -135,5 +139,6 @@ def _to_utf8(block: bytes, layout: TextFileLayout, state: TextParserState) -> by
             if NOT_WINDOWS_1252.search(block):
                 raise
             state.warnings.add("is not UTF-8 and was read as Windows-1252. If that is wrong, set the option encoding.")
+        state.uses_fallback_encoding = True
         return block.decode(layout.fallback_encoding or "cp1252").encode()
     return block.removeprefix(codecs.BOM_UTF8)

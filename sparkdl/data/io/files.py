@@ -25,7 +25,7 @@ from sparkdl.data.io import options as reader_options
 from sparkdl.data.io._excel import CellTypes, convert_workbook_to_csv
 from sparkdl.data.io._signatures import guess_text_format
 from sparkdl.data.io.arrow import find_common_type, get_logical_type, is_text
-from sparkdl.data.io.copies import CopyTarget
+from sparkdl.data.io.copies import ORIGINAL, CopyTarget
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
@@ -264,7 +264,31 @@ def open_file_dataset(
         dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file, _unused)
     else:
         dataset = _open_text_files(files, reader, partitions, name)
+    if _copies is not None and _copies.replaces_input and file_format not in reader_options.TEXT_FORMATS:
+        _copies.require_column_types(file_format)
+        dataset = _add_stored_columns(dataset)
     return _resolve_file_columns(dataset, os.fspath(source), spec, info)
+
+
+def _add_stored_columns(dataset: FileDataset) -> FileDataset:
+    """Add a copy of each column in its stored type, such as a categorical, and keep the metadata of pandas."""
+
+    def read_batches(file: DataFile, wanted: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        sources = list(dict.fromkeys(name.removeprefix(ORIGINAL) for name in wanted))
+        for batch in dataset._read(file, sources):
+            read = match_batch(batch, sources)
+            copies = [ORIGINAL + name for name in read.schema.names]
+            yield pa.record_batch(2 * read.columns, [*read.schema.names, *copies])
+
+    first = dataset._files[0]
+    names = [name for name in dataset.schema.names if name not in first.partitions]
+    stored = next((batch.schema for batch in dataset._read(first, names)), pa.schema([]))
+    fields = list(dataset.schema)
+    for field in map(dataset.schema.field, names):
+        is_same = field.name in stored.names and get_logical_type(stored.field(field.name).type) == field.type
+        fields.append((stored.field(field.name) if is_same else field).with_name(ORIGINAL + field.name))
+    metadata = {key: value for key, value in (stored.metadata or {}).items() if key == b"pandas"}
+    return replace(dataset, schema=pa.schema(fields, metadata), _read=read_batches)
 
 
 def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None, info: DataInfo | None) -> FileDataset:
@@ -489,7 +513,6 @@ def _open_text_files(
     types |= partitions
     schema = select_fields(pa.schema(types), reader.columns)
     spark_types = {field.name: field.type for field in table.schema if field.type == pa.int32()}
-    spark_types |= dict.fromkeys(table.list_local_time_columns(), pa.timestamp("us", "UTC"))
     return FileDataset(schema, list(types), table.choices, files, read_file_batches, spark_types)
 
 
@@ -707,6 +730,8 @@ def cast_batch_to_schema(
     for field in schema:
         if field.name in partitions:
             columns.append(pa.repeat(pa.scalar(partitions[field.name], pa.string()).cast(field.type), batch.num_rows))
+        elif field.name in present and batch.schema.field(field.name).type == field.type:
+            columns.append(batch.column(field.name))
         elif field.name in present:
             columns.append(_cast_column(decode_arrow_encodings(batch.column(field.name)), field, path))
         else:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
 
 import pyarrow as pa
 
@@ -12,9 +14,13 @@ from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.layouts.named_files import NamedFiles, locate_files
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Image
+from sparkdl.errors import SparkdlError
 from sparkdl.storage.files import to_local_path
+from sparkdl.storage.filesystems import arrow_filesystem
 
 LABEL = "label"
+
+_open_store = lru_cache(maxsize=64)(arrow_filesystem)
 
 
 def list_image_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]:
@@ -54,6 +60,18 @@ def find_table_folder(table_path: str) -> str | None:
         return None
     folder = os.path.dirname(os.path.abspath(to_local_path(table_path)))
     return None if folder == os.getcwd() else folder
+
+
+def stamp_image_file(path: object) -> str:
+    """Return the size and the modification time of the file that a value names, or "" if it names none."""
+    if not isinstance(path, str) or path.lower().startswith(("http:", "https:")):
+        return ""
+    folder, slash, name = path.rpartition("/")
+    with suppress(OSError, ValueError, pa.ArrowException, SparkdlError):  # scoring reports the row
+        filesystem, root = _open_store(folder) if "://" in folder else arrow_filesystem(folder + slash or ".")
+        file = filesystem.get_file_info(f"{root.rstrip('/')}/{name}")
+        return f"{file.size} {file.mtime_ns}"
+    return ""
 
 
 def resolve_paths(files: Mapping[str, NamedFiles], batch: pa.RecordBatch) -> pa.RecordBatch:

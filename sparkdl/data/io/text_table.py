@@ -22,7 +22,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.io._excel import CellTypes
 from sparkdl.data.io._signatures import recognize_format
 from sparkdl.data.io.arrow import find_common_type, map_leaf_types
-from sparkdl.data.io.copies import ORIGINAL, CopyTarget, find_spellings
+from sparkdl.data.io.copies import ORIGINAL, CopyTarget, build_loss_error, find_spellings
 from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteError, detect_separator_and_header
 from sparkdl.data.io.decoding import (
     TextFileLayout,
@@ -31,6 +31,7 @@ from sparkdl.data.io.decoding import (
     decode_to_utf8_blocks,
     detect_utf16_or_utf32,
 )
+from sparkdl.data.io.in_place import describe_dialect, require_complete_text
 from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, TypeInference, derive_column_type_hints
 from sparkdl.data.io.jsonl import MIXED, JsonParser, is_document
 from sparkdl.data.io.options import ReaderOptions, SavedReaderSettings, merge_options, select_options_saved_with_model
@@ -211,6 +212,13 @@ class CsvJsonReader:
         # In the order of the file, which the two texts of a pair follow.
         formats = {name: formats[name] for result in finished for name in result.profiles if name in formats} | formats
         detected = {"format": self.format, "sep": sep, "columns": formats}
+        if self._copies is not None and self._copies.replaces_input:
+            for result in finished:
+                require_complete_text(result.layout, result.state, self.options)
+            if self.format == "json":
+                self._require_json_types(types, profiles)
+            if self.format == self._copies.format == "csv":
+                detected |= describe_dialect(layouts.values(), self.options, types)
         originals = [name for name, column in types.items() if self._needs_original(name, column, profiles[name])]
         types |= {ORIGINAL + name: ColumnType(pa.string()) for name in originals}
         saved = SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
@@ -250,6 +258,17 @@ class CsvJsonReader:
         """Return the columns that stay strings if they come from the names of `key=value` folders."""
         copied = [] if self._copies is None else self._copies.list_text_folders(folders, self.inference.roles)
         return [*self.text_columns, *copied]
+
+    def _require_json_types(
+        self, types: Mapping[str, ColumnType], profiles: Mapping[str, ColumnTypeCandidates]
+    ) -> None:
+        """Raise ConfigError if a column's JSON values would not be written with the types that they have."""
+        assert self._copies is not None
+        if self._copies.format == "csv":
+            self._copies.require_column_types(self.format)
+        for name, profile in profiles.items():
+            if not profile.all_quoted and (profile.has_text or pa.types.is_string(types[name].arrow_type)):
+                raise build_loss_error(f"the JSON types of the values in column {name!r}")
 
     def _needs_original(self, name: str, column: ColumnType, profile: ColumnTypeCandidates) -> bool:
         if self._copies is None or pa.types.is_nested(column.arrow_type):
@@ -422,12 +441,6 @@ class TextFileDataset:
     def schema(self) -> pa.Schema:
         """All columns of the files. Columns that the reader did not select are reported as strings."""
         return pa.schema([(name, column.arrow_type) for name, column in self.types.items()])
-
-    def list_local_time_columns(self) -> list[str]:
-        """Return the columns of naive times that Spark reads in its session time zone. Features stay as written."""
-        inference = self.reader.inference
-        naive = [name for name, column in self.types.items() if column.arrow_type == pa.timestamp("us")]
-        return [name for name in naive if name not in inference.roles and inference.default_role == "unused"]
 
     def read(self, split: FileSplit, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Parse part of a text file, and yield batches of the named columns in their inferred types.

@@ -26,10 +26,11 @@ from pyspark.sql import types as T
 
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io.copies import CopyTarget
+from sparkdl.data.io.copies import ORIGINAL, CopyTarget, build_loss_error
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
 from sparkdl.data.io.files import cast_batch_to_schema, open_file_dataset
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
+from sparkdl.data.io.image_files import list_file_columns
 from sparkdl.data.io.inference import ColumnTypeCandidates
 from sparkdl.data.io.options import (
     NEVER_DATA,
@@ -63,7 +64,7 @@ from sparkdl.data.spark.hadoop_fs import anchor_local_path
 from sparkdl.data.spark.image_files import read_folder, resolve_path_columns
 from sparkdl.data.spark.location import escape_glob, find_catalog_table, is_in_catalog_namespace, locate
 from sparkdl.data.spark.native_csv import read_with_spark_parser
-from sparkdl.data.spark.parquet_types import check_integer_units, is_rejected_type_error
+from sparkdl.data.spark.parquet_types import check_integer_units, is_rejected_type_error, require_stored_values
 from sparkdl.data.spark.schema_merge import is_merge_error, read_merged
 from sparkdl.data.spark.tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spec import DataSpec
@@ -133,7 +134,9 @@ def read_files(
     listing = {key: value for key, value in options.items() if is_file_listing_option(key)}
     choices = None if like is None else get_saved_reader_settings(like)
     file_format, needs_driver = inspect_files(spark, paths, format, bool(listing))
-    is_scored = spec is None and info is not None
+    replaces_input = _copies is not None and _copies.replaces_input
+    # A CSV file that is scored in place is written with the settings that were detected.
+    is_scored = spec is None and info is not None and not (replaces_input and _copies and _copies.format == "csv")
     label = None if spec is None else spec.label_name
     request: dict[str, Any] = {
         "spec": spec,
@@ -149,6 +152,8 @@ def read_files(
     if needs_driver:
         files = open_file_dataset(DataFiles(paths[0], format, options), **request)
         files.require_columns(columns or (), paths[0])
+        if replaces_input and not files.choices.detected:
+            raise build_loss_error(f"the format of {name}, which Spark cannot write")
         rows = create_dataframe_on_driver(spark, files, name)
         return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
     _, options = split_sheet_option(options)
@@ -178,11 +183,19 @@ def read_files(
             rows = _read_self_describing_format(spark, paths, reader, options, format)
             if file_format == "parquet":
                 _check_integer_units(rows, spec, info)
+            if _copies is not None and replaces_input:
+                _copies.require_column_types(file_format)
+                if file_format == "parquet":
+                    require_stored_values(rows)
+                names = set(list_file_columns(spec, info)).intersection(rows.columns)
+                rows = rows.withColumns({ORIGINAL + each: quote_column(each) for each in names})
             return resolve_path_columns(rows, paths[0], spec, info)
         lines = _load_raw_lines(spark, paths, listing)
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
         if unsupported := ", ".join(reader.options.unsupported):
+            if replaces_input:
+                raise build_loss_error(f"whatever Spark's own parser skips or converts with the option {unsupported}")
             _reject_backup_files(backups, f"own parser (needed for {unsupported})")
             log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
             rows = read_with_spark_parser(spark, paths, reader, listing)
@@ -323,7 +336,8 @@ def _read_differing_files(
     folders = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in lines.schema if f.name != LINE]
     base = {"basePath": unquote(uris[0]).rsplit("/", len(folders) + 1)[0]} if folders else {}
     files = [escape_glob(unquote(uri)) for uri in uris]
-    return read_merged(spark, reader.format, files, {**base, **options}, folders, reader._expected, {})
+    required = None if reader._copies is not None and reader._copies.replaces_input else reader._expected
+    return read_merged(spark, reader.format, files, {**base, **options}, folders, required, {})
 
 
 def _build_data_file_glob(uris: Sequence[str], options: Mapping[str, Any]) -> str | None:
@@ -393,10 +407,7 @@ def _parse_csv_or_json_lines(
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
     task = name_reader(partial(_parse_file_splits, table, to_arrow_schema(schema), partitions))
-    rows = _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema)
-    if naive := [name for name in table.list_local_time_columns() if name in types]:
-        rows = rows.withColumns({key: quote_column(key).cast("timestamp") for key in naive})
-    return rows, table.choices
+    return _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema), table.choices
 
 
 def _filter_lines_by_file(
@@ -495,6 +506,7 @@ def _scan_result_from_json(text: str) -> SchemaScanResult:
     state, layout, profiles, error, rescan = json.loads(text)
     profiles = {name: _profile_from_json(profile) for name, profile in profiles.items()}
     state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
+    layout["header"] = tuple(layout["header"])
     return SchemaScanResult(TextParserState(**state), TextFileLayout(**layout), profiles, error, rescan)
 
 

@@ -44,6 +44,10 @@ def read_with_spark_parser(
         rows = source.schema(T.StructType(fields)).load(paths)
     if reader.format != "csv" or not reader.options.infer_schema:
         return rows
+    if reader._copies is not None:  # the text of the remaining times has no zone
+        skipped = {*map(str.lower, reader.inference.roles), *reader._copies.typed_columns}
+        times = [name for name, kind in rows.dtypes if kind == "timestamp" and name.lower() not in skipped]
+        rows = rows.withColumns({name: quote_column(name).cast("timestamp_ntz") for name in times})
     numeric = [name for name, role in reader.inference.roles.items() if role in ("any", "number")]
     return cast_numeric_strings(rows, numeric, reader.inference.missing)
 

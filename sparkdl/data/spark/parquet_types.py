@@ -23,6 +23,7 @@ from pyspark.sql import types as T
 
 from sparkdl.credentials import redact
 from sparkdl.data.io.arrow import get_logical_type, is_list, to_spark_compatible_type
+from sparkdl.data.io.copies import build_loss_error
 from sparkdl.data.io.periods import get_period
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.names import select_fields
@@ -109,6 +110,35 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
                 f"Spark reads column {name!r} as integers, so they must have one unit; got {unit!r} in {shown} and "
                 f"{expected!r} in {source}. Rewrite the file with that unit, or read it without Spark."
             )
+
+
+def require_stored_values(rows: DataFrame) -> None:
+    """Raise ConfigError if the rows that Spark has read from Parquet files lack a column, a unit or nanoseconds."""
+    spark = rows.sparkSession
+    paths = sorted(escape_glob(unquote(uri)) for uri in rows.inputFiles())
+    columns = {name.lower() for name in rows.columns}
+    in_nanoseconds: dict[str, list[str]] = {}
+    footers = dict(_read_footers(spark, paths))
+    for path in paths:
+        try:
+            parquet = pq.read_metadata(pa.BufferReader(MAGIC + footers.get(path, b""))).schema
+        except (OSError, pa.ArrowException) as error:  # Spark may be set to ignore corrupt files
+            raise build_loss_error(f"{redact(_unescape_glob(path))}, which cannot be read") from error
+        for field in parquet.to_arrow_schema():
+            if (
+                field.name.lower() not in columns
+                or get_period(field)
+                or re.search(r"(duration|time\d\d)\[", str(field.type))
+            ):
+                raise build_loss_error(f"the type {field.type} of column {field.name!r}, which Spark cannot write")
+        for leaf in parquet:
+            if re.match(r"Timestamp\(.*nanoseconds", str(leaf.logical_type)):
+                in_nanoseconds.setdefault(leaf.path, []).append(path)
+    for name, files in in_nanoseconds.items():
+        stored = spark.read.schema(T.StructType().add(name, T.LongType())).parquet(*files)
+        is_nested = name.lower() not in columns
+        if is_nested or not stored.where(quote_column(name) % 1000 != 0).isEmpty():
+            raise build_loss_error(f"the nanoseconds of column {name!r}, which Spark cannot write")
 
 
 def read_footer_schema(df: DataFrame, name: str) -> pa.Schema:

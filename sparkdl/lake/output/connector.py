@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from operator import and_, or_
+from typing import Any
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -15,11 +15,7 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.pins import Pins
 from sparkdl.spark_settings import override_setting, read_setting
-from sparkdl.storage.pinning import build_conflict
 
-log = logging.getLogger(__name__)
-
-OVERWRITE_MODE = "spark.sql.sources.partitionOverwriteMode"
 WIDENINGS = (("tinyint", "smallint", "int", "bigint"), ("float", "double"))
 CHANGED_ROWS = "the rows to replace have changed"
 # The errors of Delta, of Iceberg and of Spark's catalog when another writer has come first.
@@ -28,7 +24,7 @@ CONFLICT = re.compile(
     r"|Found (new )?conflicting|Cannot determine history|CommitFailedException"
     rf"|TABLE_OR_VIEW_ALREADY_EXISTS|\.AlreadyExistsException|(?:\]|Exception:) {CHANGED_ROWS}"
 )
-DIGEST = "cast(coalesce(sum(cast(xxhash64(pinned._metadata.file_path) AS decimal(38, 0))), 0) AS string)"
+DIGEST = "cast(coalesce(sum(cast(xxhash64(file) AS decimal(38, 0))), 0) AS string)"
 
 
 def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool) -> Pins:
@@ -46,22 +42,25 @@ def pin_table(spark: SparkSession, name: str, table_format: str, in_place: bool)
 def require_pinned_rows(
     rows: DataFrame, name: str, partitions: DataFrame, options: Mapping[str, str], pins: Pins
 ) -> DataFrame:
-    """Raise ConflictError if the rows that a write to a Delta table replaces have changed since they were pinned.
+    """Return `rows` with a check that fails the write to a Delta table if the rows to replace are no longer as pinned.
 
-    Delta checks only from the start of its transaction. If the table is also the input, the returned `rows` therefore
-    repeat the check inside that transaction.
+    Delta detects conflicts only from the start of its transaction, so the check must run inside that transaction. If
+    the table is also the input, the check covers all its rows.
     """
     spark = rows.sparkSession
-    if pin_table(spark, name, "delta", False).version != pins.version:
-        condition = _match_partitions(_replace_empty_strings(partitions, partitions.columns))
-        condition = F.expr(options["replacewhere"]) if "replacewhere" in options else condition
-        versions = (spark.read.option("versionAsOf", pins.version).table(name), spark.table(name))
-        if condition is not None and len({_digest_rows(each, condition) for each in versions}) > 1:
-            raise build_conflict(name, CHANGED_ROWS)
+    condition: Column | None = F.lit(True)
     if pins.digest is None:
+        condition = match_partitions(_replace_empty_strings(partitions, partitions.columns), options)
+    if condition is None:
         return rows
-    current = f"(SELECT {DIGEST} FROM {name} AS pinned)"
-    return rows.where(f"assert_true({current} = '{pins.digest}', '{CHANGED_ROWS}') IS NULL")
+    digest = pins.digest or _digest_rows(spark.read.option("versionAsOf", pins.version).table(name), condition)
+    check = f"SELECT assert_true({DIGEST} = '{digest}', '{CHANGED_ROWS}') IS NULL FROM {{files}}"
+    files = _select_files(spark.table(name), condition)
+    return spark.sql(f"SELECT * FROM {{rows}} WHERE ({check})", rows=rows, files=files)
+
+
+def _select_files(table: DataFrame, condition: Column) -> DataFrame:
+    return table.where(condition).selectExpr("_metadata.file_path AS file")
 
 
 def _digest_rows(table: DataFrame, condition: Column) -> str:
@@ -69,7 +68,7 @@ def _digest_rows(table: DataFrame, condition: Column) -> str:
 
     Each row contributes to the checksum, so it also changes if a deletion vector removes rows.
     """
-    return str(table.alias("pinned").where(condition).selectExpr(DIGEST).collect()[0][0])
+    return str(_select_files(table, condition).selectExpr(DIGEST).collect()[0][0])
 
 
 def write_delta_path(
@@ -81,20 +80,10 @@ def write_delta_path(
     "overwrite", or "error" for a new table.
     """
     defaults = {} if "overwriteschema" in options else {"mergeschema": "true"}
-    if partition_by and "replacewhere" not in options:
-        defaults["partitionoverwritemode"] = "dynamic"
-    elif not options.keys() & {"replacewhere", "partitionoverwritemode"} and _overwrites_dynamically(rows):
-        log.warning(
-            "%s is dynamic in this session, so a partitioned table keeps the partitions that the new rows lack. To "
-            "replace all rows, pass the output option partitionOverwriteMode=static.",
-            OVERWRITE_MODE,
-        )
+    if "replacewhere" not in options:  # the session's mode must not decide which rows remain
+        defaults["partitionoverwritemode"] = "dynamic" if partition_by else "static"
     writer = rows.write.format("delta").options(**defaults | dict(options)).mode(mode)
     (writer.partitionBy(*partition_by) if partition_by else writer).save(url)
-
-
-def _overwrites_dynamically(rows: DataFrame) -> bool:
-    return read_setting(rows.sparkSession, OVERWRITE_MODE).lower() == "dynamic"
 
 
 def write_named_table(
@@ -119,7 +108,7 @@ def write_named_table(
         creator = rows.writeTo(name).using(table_format).options(**options)
         (creator.partitionedBy(*map(quote_column, partition_by)) if partition_by else creator).create()
         return
-    condition = _match_partitions(partitions)
+    condition = match_partitions(partitions, {})
     if condition is None:
         return
     present = {column.lower() for column in rows.columns}
@@ -158,8 +147,13 @@ def _replace_empty_strings(rows: DataFrame, columns: Sequence[str]) -> DataFrame
     return rows
 
 
-def _match_partitions(rows: DataFrame) -> Column | None:
-    """Build the condition that selects each combination of values in `rows`. None if there are no rows."""
+def match_partitions(rows: DataFrame, options: Mapping[str, Any]) -> Column | None:
+    """Build the condition that selects each combination of values in `rows`. None if there are no rows.
+
+    The writer option `replaceWhere` takes precedence.
+    """
+    if conditions := [str(value) for name, value in options.items() if name.lower() == "replacewhere"]:
+        return F.expr(conditions[0])
     fields = rows.schema.fields
     if not fields:
         return F.lit(True)

@@ -21,13 +21,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyspark import StorageLevel
-from pyspark.sql import DataFrame, SparkSession, Window
+from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as F
+from pyspark.sql import types as T
 
 from sparkdl._counting import RowCounter, show_count
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import VECTOR
 from sparkdl.backends.spark.errors import translate_spark_errors
+from sparkdl.data.io.image_files import list_image_columns, stamp_image_file
 from sparkdl.data.names import select_sources
 from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark.columns import quote_column
@@ -105,7 +107,8 @@ class ResumableScoring(AbstractContextManager["ResumableScoring"]):
             return scored
         spark = rows.sparkSession
         features = select_sources(rows.columns, self.scorer.data.scoring_spec.required_columns)
-        keyed = _add_keys(rows, features, cost)
+        images = select_sources(rows.columns, list_image_columns(None, self.scorer.data))
+        keyed = _add_keys(rows, [*map(quote_column, features), *_stamp_image_files(rows, images)], cost)
         # All passes must see the same rows, also of a table that keeps growing. Some platforms refuse to cache.
         with suppress(*SPARK_ERRORS):
             self._snapshot = keyed.persist(StorageLevel.DISK_ONLY)
@@ -197,9 +200,20 @@ def _count_tasks(count: int, chars: float, cost: RowCost, slots: int) -> int:
     return slots * max(1, round(wanted / slots))
 
 
-def _add_keys(rows: DataFrame, features: Sequence[str], cost: RowCost) -> DataFrame:
+def _stamp_image_files(rows: DataFrame, names: Sequence[str]) -> list[Column]:
+    """Build the size and the modification time of the files that image columns name by their paths."""
+    stamps = []
+    for name in names:
+        kind = rows.schema[name].dataType
+        has_path = isinstance(kind, T.StructType) and "path" in kind.names
+        if has_path or isinstance(kind, T.StringType):
+            stamps.append(F.udf(stamp_image_file)(quote_column(name)["path"] if has_path else quote_column(name)))
+    return stamps
+
+
+def _add_keys(rows: DataFrame, features: Sequence[Column], cost: RowCost) -> DataFrame:
     """Add each row's position, feature hash, copy number and bucket. Copies count only if answers are sampled."""
-    content = F.to_json(F.struct(*map(quote_column, features)), EXACT_TIMES)
+    content = F.to_json(F.struct(*features), EXACT_TIMES)
     keyed = rows.select("*", F.monotonically_increasing_id().alias(ORDER), F.unhex(F.sha2(content, 256)).alias(KEY))
     copy = F.row_number().over(Window.partitionBy(KEY).orderBy(ORDER)) - 1 if cost.is_sampled else F.lit(0)
     return keyed.withColumn(COPY, copy).withColumn(BUCKET, F.pmod(F.hash(KEY, COPY), F.lit(BUCKETS)))

@@ -20,6 +20,7 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.credentials import redact
 from sparkdl.data.spark import tables as spark_tables
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.location import find_catalog_table, is_in_catalog_namespace, locate, to_url
 from sparkdl.data.tables import options as table_options
 from sparkdl.data.tables.iceberg_metadata import is_hadoop_table
@@ -50,6 +51,17 @@ class TableOutput:
     format: str
     target: Location | str
     options: Mapping[str, Any] = field(repr=False)
+
+    def __str__(self) -> str:
+        return str(self.target)
+
+    def read(self) -> DataFrame:
+        """Return the current rows of the table."""
+        if self.can_use_connector():
+            return self.spark.table(self._get_name())
+        assert isinstance(self.target, Location)
+        settings = {name: value for name, value in self.options.items() if name.lower() != "compression"}
+        return read_files(self.spark, self.target.path, self.format, settings)
 
     def exists(self) -> bool:
         """Return whether the table exists."""
@@ -93,7 +105,7 @@ class TableOutput:
 
     def _has_rows(self) -> bool:
         if self.can_use_connector():
-            return not self.spark.table(self._get_name()).isEmpty()
+            return not self.read().isEmpty()
         return bool(self._create_delta_writer().open_table().file_uris())
 
     def _create_delta_writer(self) -> DeltaWriter:

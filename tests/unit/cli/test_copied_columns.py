@@ -63,15 +63,18 @@ def test_folder_names_keep_their_text(tmp_path):
     assert [(row["year"], row["shop"]) for row in rows] == [(2024, "04"), (2024, "4")]
 
 
-def test_text_output_keeps_microseconds_and_empty_strings(tmp_path, caplog):
+def test_text_output_keeps_fractions_of_seconds_and_empty_strings(tmp_path):
     time = datetime(2024, 1, 31, 1, 2, 3, 456789, timezone.utc)
     nanoseconds = pa.array([0, 1], pa.timestamp("ns"))
     rows = pa.table({"a": [1.0, 2.0], "b": [1.0, 2.0], "words": ["", None], "t": [time] * 2, "fine": nanoseconds})
     pq.write_table(rows, tmp_path / "in.parquet")
     assert [row["words"] for row in predict(tmp_path / "in.parquet", tmp_path / "out.csv")] == ["", None]
     with (tmp_path / "out.csv").open() as file:
-        assert datetime.fromisoformat(next(csv.DictReader(file))["t"].replace("Z", "+00:00")) == time
-    assert "'fine' has nanoseconds" in caplog.text
+        first, second = csv.DictReader(file)
+    assert datetime.fromisoformat(first["t"].replace("Z", "+00:00")) == time
+    assert second["fine"] == "1970-01-01T00:00:00.000000001"
+    require_success("predict", MODEL, tmp_path / "in.parquet", tmp_path / "out.parquet")
+    assert pq.read_table(tmp_path / "out.parquet")["fine"].chunk(0) == nanoseconds
 
 
 def test_error_lists_only_the_columns_of_the_file(tmp_path):
