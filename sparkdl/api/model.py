@@ -48,7 +48,8 @@ from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.markers import SYSTEM_FILE
-from sparkdl.storage.records import stringify_non_finite
+from sparkdl.storage.outputs import require_replaceable_file, write_file
+from sparkdl.storage.records import has_json_keys, stringify_non_finite
 from sparkdl.tasks import OutputColumns, Task
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import attach_task, find_named_task, get_task, require_task
@@ -912,7 +913,11 @@ class TrainedModel:
         return replace(state, saved_epoch=self.saved_epoch, verdict=verdict, settings=settings, scaling=scaling)
 
     def save_onnx(
-        self, path: str | os.PathLike[str], *, input_dtype: Literal["auto", "float32", "float64"] = "auto"
+        self,
+        path: str | os.PathLike[str],
+        *,
+        input_dtype: Literal["auto", "float32", "float64"] = "auto",
+        overwrite: bool = False,
     ) -> None:
         """Export the model and its preprocessing to ONNX. Requires the `onnx` extra.
 
@@ -953,8 +958,10 @@ class TrainedModel:
             path: File to write. A second file, `<path>.json`, gives each input's dtype, vocabulary and time zone.
             input_dtype: Type of numeric inputs. "auto" uses float32, except for columns that it would round too
                 coarsely, such as yyyymmdd integers.
+            overwrite: Replace the two files even if sparkdl did not write them.
 
         Raises:
+            ConfigError: If sparkdl did not write an existing file, and `overwrite` is false.
             ValueError: If a layer, the loss or a hashed column has no ONNX equivalent.
         """
         from sparkdl.api.inference.onnx_export import export_with_sidecar
@@ -962,10 +969,13 @@ class TrainedModel:
         layered = self.to_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)
-        proto, sidecar = export_with_sidecar(layered.model, layered.params, self._scorer.data, input_dtype)
         files = resolve_output_filesystem(path)
-        files.write_bytes(path, proto.SerializeToString())
-        files.write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
+        consent: dict[str, Any] = {"overwrite": overwrite, "option": "overwrite=True"}
+        require_replaceable_file(files, path, _is_onnx_export, **consent)
+        require_replaceable_file(files, f"{path}.json", _is_onnx_sidecar, **consent)
+        proto, sidecar = export_with_sidecar(layered.model, layered.params, self._scorer.data, input_dtype)
+        write_file(files, path, proto.SerializeToString(), _is_onnx_export, **consent)
+        write_file(files, f"{path}.json", json.dumps(sidecar, indent=1).encode(), _is_onnx_sidecar, **consent)
 
     def to_layers(self, method: str) -> TrainedModel:
         """Return a model of sparkdl's layers that predicts the same."""
@@ -1165,6 +1175,14 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     except Exception as e:  # corrupt JSON can cause any exception in the constructors
         raise ModelFormatError(f"The data description stored in {path} cannot be read: {type(e).__name__}: {e}") from e
     return info
+
+
+def _is_onnx_export(content: bytes) -> bool:
+    return content.startswith(b"\x12\x07sparkdl", 2)  # the field producer_name, after ir_version
+
+
+def _is_onnx_sidecar(content: bytes) -> bool:
+    return has_json_keys(content, "inputs", "classes", "missing_markers")
 
 
 def is_occupied_by_non_model(path: str, allowed_names: Collection[str] = ()) -> bool:

@@ -49,6 +49,11 @@ def add_verbose_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--verbose", action="store_true", help="show detailed logs and tracebacks")
 
 
+def add_overwrite_option(parser: argparse.ArgumentParser) -> None:
+    """Add the `--overwrite` option of a command that writes single files."""
+    parser.add_argument("--overwrite", action="store_true", help="replace output files that sparkdl did not write")
+
+
 def add_lake_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that change the lake that a version has stored."""
     parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")

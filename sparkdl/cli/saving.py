@@ -2,40 +2,49 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import posixpath
 import secrets
 import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from sparkdl.api.filesystem import identify, resolve_filesystem
+from sparkdl.api.inspection.report import is_report
+from sparkdl.api.inspection.shareable import build_shareable_report
 from sparkdl.api.model import TrainedModel, is_occupied_by_non_model, write_model_folder
+from sparkdl.cli._output_files import check_output_file, is_replaceable
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError, reraise_as
 from sparkdl.nn.codec import encode
+from sparkdl.storage.files import LocalFiles, to_local_path
+from sparkdl.storage.outputs import write_file
+from sparkdl.storage.records import encode_json, is_metrics_file
 from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import is_history_file
 from sparkdl.train.checkpoint.model_io import is_model_path_taken
 
 log = logging.getLogger(__name__)
 
 REPORT = "report.html"
 METRICS = "metrics.json"
+OVERWRITE = "output.overwrite = true"
 
 
-def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) -> None:
+def check_output_paths(
+    output: OutputConfig, *, checkpoints: str | None = None, inputs: Sequence[str | None] = ()
+) -> None:
     """Raise ConfigError if the model or metrics file exists and output.overwrite is false.
 
-    A path that holds something other than a model and this job's `checkpoints` folder is never overwritten.
+    A path that holds something other than a model and this job's `checkpoints` folder is never overwritten, and
+    neither are the job's `inputs`.
     """
     if output.model is not None:
         identify(output.model).require_room_for_model("output.model")
-    for key, path in (("output.metrics", output.metrics), ("output.history", output.history)):
-        if path is not None:
-            identify(path).require_outside_tables(key)
     if output.model is not None and _contains_non_model_files(output.model, output, checkpoints):
         raise ConfigError(
             f"output.model: {output.model} exists and is not a model, so saving there would delete other files. "
@@ -48,8 +57,29 @@ def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) 
     for name, exists in existing.items():
         if exists and not output.overwrite:
             raise ConfigError(
-                f"output.{name}: {getattr(output, name)} exists. Choose another path, or set output.overwrite = true."
+                f"output.{name}: {getattr(output, name)} exists. Choose another path, or set {OVERWRITE}."
             )
+    _check_files(output, inputs)
+
+
+def _check_files(output: OutputConfig, inputs: Sequence[str | None]) -> None:
+    """Check the metrics, the history and the report. output.overwrite covers only the files that the user has named."""
+    implied = {REPORT: is_report} | ({} if output.metrics else {METRICS: is_metrics_file})
+    used = list(inputs)
+    for name, is_own in implied.items() if output.model else ():
+        path = posixpath.join(output.model or "", name)
+        if not is_replaceable(resolve_filesystem(path), path, is_own):
+            raise ConfigError(
+                f"output.model: the job writes {path}, but sparkdl did not write the file that is there. "
+                "Move that file, or choose another folder."
+            )
+        used.append(path)
+    named = (("output.metrics", output.metrics, is_metrics_file), ("output.history", output.history, is_history_file))
+    for key, file, is_own in named:
+        if file is not None:
+            files = resolve_filesystem(file)
+            check_output_file(files, key, file, is_own, overwrite=output.overwrite, inputs=used, option=OVERWRITE)
+            used.append(file)
 
 
 def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str | None) -> bool:
@@ -75,6 +105,8 @@ def check_model_can_be_saved(task: FitSpec, path: str) -> None:
 def save(model: TrainedModel, path: str, overwrite: bool) -> None:
     """Save the model to `path`. If that fails, try a sibling folder and then the driver's local disk.
 
+    Only its owner can read a local fallback folder.
+
     Raises:
         TrainingError: If a fallback location was used. The message names it.
     """
@@ -85,7 +117,7 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
         local = (tempfile.gettempdir(), os.path.expanduser("~"), os.getcwd())
         for place in (posixpath.join(folder, name), *(f"file:{other}/{name}" for other in local)):
             try:
-                model.save(place)
+                _save_privately(model, place)
             except Exception as other:
                 log.warning("the model could not be written to %s either: %s", place, other)
             else:
@@ -93,39 +125,31 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
         raise
 
 
-def find_legacy_metrics_file(output: OutputConfig) -> str | None:
-    """Find a metrics.json beside the model folder that overwriting the model would leave stale.
-
-    The first release wrote the metrics there. A file that sparkdl did not write, or that describes another model in the
-    same folder, is ignored.
-    """
-    if output.model is None or output.metrics is not None or not output.overwrite:
-        return None
-    folder, name = posixpath.split(output.model.rstrip("/"))
-    path = posixpath.join(folder, METRICS)
-    metrics = _read_json(path)
-    if not isinstance(metrics, dict) or not {"train.epoch", "train.step", "train.seconds"} <= metrics.keys():
-        return None
-    for other in {"", *resolve_filesystem(path).listdir(folder or ".")} - {name}:
-        history = _read_json(posixpath.join(folder, other, "history.json"))
-        for record in history if isinstance(history, list) else ():
-            if isinstance(record, dict) and record.get("seconds") == metrics["train.seconds"]:
-                return None
-    return path
-
-
-def _read_json(path: str) -> Any:
+def _save_privately(model: TrainedModel, path: str) -> None:
+    if not isinstance(resolve_filesystem(path), LocalFiles):
+        model.save(path)
+        return
+    os.mkdir(to_local_path(path), 0o700)
     try:
-        return json.loads(resolve_filesystem(path).read_bytes(path))
-    except (OSError, ValueError):
-        return None
+        model.save(path, overwrite=True)
+    except Exception:
+        with suppress(OSError):
+            os.rmdir(to_local_path(path))
+        raise
+
+
+def save_metrics(metrics: Mapping[str, Any], path: str, output: OutputConfig) -> None:
+    """Write the final metrics to output.metrics or into the model folder."""
+    overwrite = output.overwrite and output.metrics is not None
+    files = resolve_filesystem(path)
+    write_file(files, path, encode_json(metrics), is_metrics_file, overwrite=overwrite, option=OVERWRITE)
 
 
 def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
     """Write report.html into the model folder and return its path. On failure, log it and return None."""
     path = posixpath.join(folder, REPORT)
     try:
-        model.report(data).save(path)
+        build_shareable_report(model, data).save(path)
     except Exception as e:
         log.warning("the report of the model could not be written: %s: %s", type(e).__name__, e)
         return None

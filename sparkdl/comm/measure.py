@@ -6,6 +6,7 @@ All ranks measure at the same time, to capture contention for cores and links, a
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -49,11 +50,17 @@ def measure_latency_and_bandwidth(t: Transport, rings: Sequence[Sequence[int]]) 
     return LinkCost(max(alpha, 1e-7), max(moved - alpha, 0.1 * moved, 1e-9) / nbytes, max(summed, 1e-9) / nbytes)
 
 
-def save_link_costs(path: str | Path, between: LinkCost, within: LinkCost | None = None) -> None:
+def save_link_costs(
+    path: str | Path, between: LinkCost, within: LinkCost | None = None, *, overwrite: bool = False
+) -> None:
     """Save the measured latency and bandwidth between and within hosts, for the `simulate.link_file` setting.
 
-    The format is JSON if the path ends in .json, and TOML otherwise.
+    The format is JSON if the path ends in .json, and TOML otherwise. Raise ConfigError if the path holds another kind
+    of file, unless `overwrite` is true.
     """
+    from sparkdl.storage.files import LocalFiles  # workers import this module, and need no storage
+    from sparkdl.storage.outputs import write_file
+
     tables = {
         name: {"alpha_us": link.alpha * 1e6, "gbit_s": 8e-9 / link.beta, "gamma": link.gamma}
         for name, link in (("between", between), ("within", within))
@@ -66,7 +73,11 @@ def save_link_costs(path: str | Path, between: LinkCost, within: LinkCost | None
             f"[{name}]\n" + "".join(f"{key} = {value:.6g}\n" for key, value in t.items()) for name, t in tables.items()
         )
         text = "\n".join([f"format_version = {LINKS_FORMAT_VERSION}\n", *rows])
-    Path(path).write_text(text, encoding="utf-8")
+    write_file(LocalFiles(), str(path), text.encode(), _is_link_file, overwrite=overwrite, option="overwrite=True")
+
+
+def _is_link_file(content: bytes) -> bool:
+    return re.match(rb"\W*format_version\W+\d+\W+between\W+alpha_us", content) is not None
 
 
 def benchmark_allreduce_algorithms(

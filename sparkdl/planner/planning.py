@@ -138,19 +138,21 @@ class TrainingPlan:
             why = "The cluster has no more task slots"
         return f"{first}. {why}; with {best} it would take {_format_duration(self.epoch_s(self.mode, best))}."
 
-    def plot(self, path: str | None = None) -> Figure:
+    def plot(self, path: str | None = None, *, overwrite: bool = False) -> Figure:
         """Plot each strategy's throughput and scaling efficiency against the worker count.
 
         Args:
             path: A .png, .svg or .pdf file to save the figure to.
+            overwrite: Replace the file even if sparkdl did not write it.
 
         Returns:
             The matplotlib figure.
 
         Raises:
+            ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
             SparkdlError: If matplotlib is missing or the file cannot be written.
         """
-        return plot([row for rows in self.rows.values() for row in rows], path)
+        return plot([row for rows in self.rows.values() for row in rows], path, overwrite=overwrite)
 
     def to_json(self) -> dict[str, Any]:
         """Return the plan as a JSON-serializable dict."""

@@ -18,10 +18,11 @@ TICKS = 8  # maximum number of x-axis labels
 MARKERS = "osD^vP*X"
 
 
-def plot(estimates: Sequence[ScalingEstimate], path: str | None = None) -> Figure:
+def plot(estimates: Sequence[ScalingEstimate], path: str | None = None, *, overwrite: bool = False) -> Figure:
     """Plot throughput and efficiency against the worker count, and save the figure to `path` if given.
 
     Raises:
+        ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
         SparkdlError: If matplotlib is missing or the file cannot be written.
     """
     fig, (left, right) = create_subplots(1, 2, figsize=(10, 4.4))
@@ -40,7 +41,7 @@ def plot(estimates: Sequence[ScalingEstimate], path: str | None = None) -> Figur
     right.set_ylim(0, 1.05 * max(100.0, *(100 * row.efficiency for row in estimates)))
     fig.legend(*left.get_legend_handles_labels(), frameon=False, loc="outside lower center", ncols=5)
     with reraise_as(SparkdlError, f"The plot cannot be written to {path}", OSError, ValueError):
-        return save_figure(fig, path)
+        return save_figure(fig, path, overwrite=overwrite)
 
 
 def _style_axes(ax: Axes, estimates: Sequence[ScalingEstimate], ylabel: str) -> None:

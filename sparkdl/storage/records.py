@@ -7,6 +7,7 @@ import math
 import re
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from sparkdl.errors import InvalidValueError
@@ -64,8 +65,34 @@ def read_json(files: Files, path: str) -> Any:
 
 
 def write_json(files: Files, path: str, value: Any) -> None:
-    """Write a value as indented JSON, with NaN and infinities as strings."""
-    files.write_bytes(path, (json.dumps(stringify_non_finite(value), indent=2, allow_nan=False) + "\n").encode())
+    """Write a value as indented JSON, replacing any file. Outputs go through `outputs.write_file` instead."""
+    files.write_bytes(path, encode_json(value))
+
+
+def encode_json(value: Any) -> bytes:
+    """Serialize a value as indented JSON, with NaN and infinities as strings."""
+    return (json.dumps(stringify_non_finite(value), indent=2, allow_nan=False) + "\n").encode()
+
+
+def has_json_keys(content: bytes, *keys: str) -> bool:
+    """Return whether a file is a JSON object with these keys. One with a checksum is stored state, and never counts."""
+    value = _parse_object(content)
+    return value.keys() >= set(keys) and "crc32" not in value
+
+
+def is_metrics_file(content: bytes) -> bool:
+    """Return whether a file holds the metrics of `sparkdl train` or `sparkdl evaluate`."""
+    value = _parse_object(content)
+    has_metrics = any(key == "loss" or key.startswith(("train.", "baseline_")) for key in value)
+    # Other programs use such names too, so the layout must also match.
+    return has_metrics and encode_json(value) == content
+
+
+def _parse_object(content: bytes) -> dict[str, Any]:
+    with suppress(ValueError, RecursionError):
+        if isinstance(value := json.loads(content), dict):
+            return value
+    return {}
 
 
 def stringify_non_finite(value: Any) -> Any:

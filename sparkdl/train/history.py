@@ -131,16 +131,18 @@ class History:
             rows = [*rows[:half], ["..."] * len(names), *rows[-half:]]
         return format_table([[name + mark_macro(name) for name in names], *rows], align=">")
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+    def plot(self, path: str | os.PathLike[str] | None = None, *, overwrite: bool = False) -> Figure:
         """Plot the training and validation curves of the loss and each metric.
 
         Args:
             path: Optional .png, .svg or .pdf file to write.
+            overwrite: Replace the file even if sparkdl did not write it.
 
         Returns:
             The matplotlib figure.
 
         Raises:
+            ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
             ImportError: If matplotlib is not installed.
             ValueError: If the history has no metrics to plot.
         """
@@ -154,7 +156,7 @@ class History:
             self._plot_metric_curves(ax, name)
         for ax in axes.flat[len(panels) :]:
             ax.set_visible(False)
-        return save_figure(fig, path, dpi=150)
+        return save_figure(fig, path, overwrite=overwrite)
 
     def _list_plotted_metrics(self) -> list[str]:
         """List the metrics to plot, without their "val_" prefix and with the loss first."""

@@ -21,6 +21,7 @@ from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
 from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.storage.outputs import write_file
 from sparkdl.tasks.lifecycle import TrainingRows
 from sparkdl.tasks.registry import name_fit
 from sparkdl.train import History
@@ -49,20 +50,28 @@ class ModelReport:
         """The report as a self-contained HTML document."""
         return render_page({"fits": self.fits, "comparison": self.comparison})
 
-    def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the report to an HTML file, replacing any existing file.
+    def save(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+        """Write the report to an HTML file, replacing an earlier report.
 
         Args:
             path: Local path or storage URL.
+            overwrite: Replace the file even if sparkdl did not write it.
 
         Raises:
+            ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
             OSError: If the file cannot be written.
         """
         path = os.fspath(path)
-        resolve_output_filesystem(path).write_bytes(path, self.html.encode())
+        files = resolve_output_filesystem(path)
+        write_file(files, path, self.html.encode(), is_report, overwrite=overwrite, option="overwrite=True")
 
     def _repr_html_(self) -> str:
         return f'<iframe srcdoc="{html.escape(self.html)}" style="width:100%;height:640px;border:0"></iframe>'
+
+
+def is_report(content: bytes) -> bool:
+    """Return whether a file is the HTML report of a model, of any release."""
+    return b"<title>sparkdl</title>" in content and b'<script type="application/json" id="data">' in content
 
 
 def build_report(

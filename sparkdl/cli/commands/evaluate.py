@@ -16,20 +16,23 @@ from typing import TYPE_CHECKING, Any
 
 import sparkdl
 from sparkdl._text import mark_macro
-from sparkdl.api.filesystem import identify, resolve_filesystem
+from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
+from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_lake_options,
     add_master_option,
+    add_overwrite_option,
     add_reader_options,
     create_parser,
     import_allowed_modules,
     start_session,
 )
 from sparkdl.data import DataFiles
-from sparkdl.storage.records import write_json
+from sparkdl.storage.outputs import write_file
+from sparkdl.storage.records import encode_json, is_metrics_file
 from sparkdl.tasks.registry import get_task
 
 if TYPE_CHECKING:
@@ -62,6 +65,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         "--calibration", action="store_true", help="also print calibration and thresholds (binary classification)"
     )
     parser.add_argument("--json", metavar="FILE", help="also write the results to this JSON file")
+    add_overwrite_option(parser)
     add_reader_options(parser)
     add_allow_code_option(parser)
     add_master_option(parser)
@@ -78,7 +82,9 @@ def run(args: argparse.Namespace) -> int:
     on_spark = is_spark_requested(args.master) or has_url([args.registry or args.model, args.json])
     spark = start_session("sparkdl evaluate", args.master) if on_spark or args.as_of is not None else None
     if args.json is not None:
-        identify(args.json).require_outside_tables("--json")
+        files = resolve_filesystem(args.json)
+        inputs = (args.data, args.model) if args.registry is None else (args.data, args.registry, args.lake)
+        check_output_file(files, "--json", args.json, is_metrics_file, overwrite=args.overwrite, inputs=inputs)
     import_allowed_modules(args.allow_code)
     if args.registry is None:
         model = bind_to_files(_load_model(args.model, args.label, args.features), args, spark)
@@ -129,4 +135,5 @@ def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, **
             print(f"\n{analysis}")
             metrics[name] = analysis.to_json()
     if args.json is not None:
-        write_json(resolve_filesystem(args.json), args.json, metrics | origin)
+        content = encode_json(metrics | origin)
+        write_file(resolve_filesystem(args.json), args.json, content, is_metrics_file, overwrite=args.overwrite)

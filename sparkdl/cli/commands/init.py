@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from sparkdl.cli._image_columns import apply_layout, label_by_subfolder
+from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config import DataConfig
@@ -22,7 +23,6 @@ from sparkdl.data import DataSpec
 from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.location import Location
 
 FORMATS_WITHOUT_SPARK = (None, "csv", "json", "parquet")
 
@@ -44,9 +44,12 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Write the configuration and print the command that trains with it."""
     target = Path(args.output)
-    Location(LocalFiles(), args.output).require_outside_tables("--output")
-    if target.exists() and not args.overwrite:
+    if target.is_file() and not args.overwrite:  # even sparkdl's own, since the user may have edited it
         raise ConfigError(f"{target} already exists. Choose another --output, or pass --overwrite.")
+    inputs = (args.data, args.test)
+    write = check_output_file(
+        LocalFiles(), "--output", args.output, _is_configuration, overwrite=args.overwrite, inputs=inputs
+    )
     in_catalog = _is_in_catalog(args.data)
     needs_spark = args.master or in_catalog or args.format not in FORMATS_WITHOUT_SPARK
     spark = start_session("sparkdl init", args.master) if needs_spark else None
@@ -56,10 +59,13 @@ def run(args: argparse.Namespace) -> int:
     inferred = infer_config(args, spark, data)
     paths: dict[str, Any] = {key: _make_path_relative_to(path, target.parent) for key, path in keys.items()}
     data = replace(data, **paths)
-    target.parent.mkdir(parents=True, exist_ok=True)
-    target.write_text(replace(inferred, data=data).to_toml(), "utf-8")
+    write(replace(inferred, data=data).to_toml().encode())
     print(f"configuration: {target}\nnext: sparkdl train {shlex.quote(str(target))}")
     return 0
+
+
+def _is_configuration(content: bytes) -> bool:
+    return b"[data]" in content.splitlines()
 
 
 def _make_path_relative_to(path: str | None, folder: Path) -> str | None:

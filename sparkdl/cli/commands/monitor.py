@@ -11,12 +11,17 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
-from sparkdl.cli.commands.retrain import open_output_filesystem
+from sparkdl.cli._output_files import list_inputs
+from sparkdl.cli.command import (
+    add_config_options,
+    add_master_option,
+    add_overwrite_option,
+    create_parser,
+    start_session,
+)
+from sparkdl.cli.commands.retrain import check_json_option
 from sparkdl.config import load
 from sparkdl.lake import monitor
-from sparkdl.storage.location import Location
-from sparkdl.storage.records import write_json
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -25,6 +30,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("conf", help="TOML configuration file with [lake], [registry] and [monitor] sections")
     parser.add_argument("--as-of", required=True, metavar="PARTITION", help="latest partition to consider")
     parser.add_argument("--json", metavar="FILE", help="also write the result to this JSON file")
+    add_overwrite_option(parser)
     add_config_options(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
@@ -34,10 +40,8 @@ def run(args: argparse.Namespace) -> int:
     """Print the latest measurements and the current alerts, and return the exit code for those alerts."""
     config = load(args.conf, args.set, args.allow_code)
     spark = start_session("sparkdl monitor", args.master)
-    if args.json is not None:
-        Location(open_output_filesystem(args.json), args.json).require_outside_tables("--json")
+    write = check_json_option(args, list_inputs(config, args.conf), "as_of", "observations", "alerts", "exit_code")
     result = monitor(config, args.as_of, spark=spark)
     print(result)
-    if args.json is not None:
-        write_json(open_output_filesystem(args.json), args.json, result.to_json())
+    write(result.to_json())
     return result.exit_code

@@ -18,14 +18,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from sparkdl._stopping import handle_signal
+from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.cli._packing.requirements import MATCHED, choose_spark_version, list_requirements, pin_local_versions
 from sparkdl.cli.command import create_parser, parse_columns
 from sparkdl.compiled.fingerprint import cpu_name, list_portable_settings
 from sparkdl.errors import ConfigError
+from sparkdl.storage.access import read_local_access, set_local_access
 from sparkdl.storage.files import LocalFiles, replace_file
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.storage.location import Location
 from sparkdl.versions import list_spark_requirements
 
 SUFFIXES = (".tar.gz", ".tgz")  # Spark and YARN choose how to unpack an archive by its name
@@ -55,18 +56,19 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Build the archive, and print what it contains and what the nodes need."""
-    _check_output(args.output, args.overwrite)
+    _check_output(args)
     spark = choose_spark_version(args.spark)
     interpreter = inspect_interpreter(args.python)
     requirements = [*list_requirements(args.extras), *list_spark_requirements(spark, interpreter.version)]
     pip_arguments = _build_pip_arguments(args)
     python = "Python {}.{}".format(*interpreter.version)
     target = Path(args.output)
-    target.parent.mkdir(parents=True, exist_ok=True)
+    destination = target.resolve()  # a symbolic link stays
+    destination.parent.mkdir(parents=True, exist_ok=True)
     with (
         # Treat SIGTERM like Ctrl-C, so that pip ends and the temporary folders are removed.
         handle_signal(signal.SIGTERM, signal.default_int_handler),
-        tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as staging,
+        tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=destination.parent) as staging,
         tempfile.TemporaryDirectory(prefix="sparkdl-pack-") as build,
     ):
         _announce(f"installing packages for Spark {spark} and {python}")
@@ -77,9 +79,12 @@ def run(args: argparse.Namespace) -> int:
             _announce("compiling the kernels that are not cached")
             environment.add_kernels()
         _announce(f"writing {target}")
-        environment.write_archive(Path(staging, target.name))
-        _check_output(args.output, args.overwrite)  # it may have appeared in the meantime
-        replace_file(os.path.join(staging, target.name), str(target))
+        draft = os.path.join(staging, target.name)
+        environment.write_archive(Path(draft))
+        _check_output(args)  # it may have appeared in the meantime
+        if destination.exists():
+            set_local_access(draft, read_local_access(str(destination)))
+        replace_file(draft, str(destination))
         packed = environment.list_versions()
         glibc = environment.find_minimum_glibc()
     system = interpreter.platform + (f" with glibc {glibc} or newer" if glibc else "")
@@ -100,14 +105,14 @@ def _announce(step: str) -> None:
     print(f"{step} ...", file=sys.stderr, flush=True)
 
 
-def _check_output(path: str, overwrite: bool) -> None:
+def _check_output(args: argparse.Namespace) -> None:
+    path = args.output
     if is_remote(path) or path.startswith("file:") or not path.endswith(SUFFIXES):
         raise ConfigError(f"--output must be a local path that ends in {' or '.join(SUFFIXES)}; got {path!r}.")
-    Location(LocalFiles(), path).require_outside_tables("--output")
-    if os.path.isdir(path):
-        raise ConfigError(f"--output must be a file, but {path} is a folder. Choose another name.")
-    if os.path.lexists(path) and not overwrite:
+    if os.path.isfile(path) and not args.overwrite:
         raise ConfigError(f"{path} already exists. Choose another --output, or pass --overwrite.")
+    inputs = [file for file in (*args.package, *args.requirements) if os.path.isfile(file)]
+    check_output_file(LocalFiles(), "--output", path, lambda content: False, overwrite=args.overwrite, inputs=inputs)
 
 
 def _build_pip_arguments(args: argparse.Namespace) -> list[str]:

@@ -10,13 +10,21 @@ import argparse
 import json
 from collections.abc import Sequence
 
+from sparkdl._plotting import complete_plot_path, is_plot
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, parse_worker_counts, start_session
+from sparkdl.cli._output_files import check_output_file, list_inputs
+from sparkdl.cli.command import (
+    add_config_options,
+    add_master_option,
+    add_overwrite_option,
+    create_parser,
+    parse_worker_counts,
+    start_session,
+)
 from sparkdl.cli.job import open_splits
 from sparkdl.config import load
 from sparkdl.planner import plan
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.location import Location
 from sparkdl.train import Progress
 
 
@@ -36,6 +44,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--links", metavar="FILE", help="network speeds to assume (sets simulate.link_file)")
     parser.add_argument("--plot", metavar="FILE", help="plot throughput and efficiency to a .png, .svg or .pdf file")
     parser.add_argument("--json", action="store_true", help="print the plan as JSON")
+    add_overwrite_option(parser)
     add_config_options(parser)
 
 
@@ -47,10 +56,12 @@ def run(args: argparse.Namespace) -> int:
 
 def _make_plan(args: argparse.Namespace) -> str:
     """Plan the training, save the plot if one is requested, and return the plan as text."""
-    if args.plot is not None:
-        Location(LocalFiles(), args.plot).require_outside_tables("--plot")
     overrides = [*args.set, *([f"simulate.link_file={args.links}"] if args.links else [])]
     config = load(args.conf, overrides, args.allow_code)
+    if args.plot is not None:
+        path = complete_plot_path(args.plot)
+        inputs = list_inputs(config, args.conf)
+        check_output_file(LocalFiles(), "--plot", path, is_plot, overwrite=args.overwrite, inputs=inputs)
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)
     master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
     spark = None if hypothetical else start_session("sparkdl plan", master)
@@ -61,5 +72,5 @@ def _make_plan(args: argparse.Namespace) -> str:
         train, valid, _ = (None, None, None) if spark is None else open_splits(config.data, spark)
         result = plan(config, train, workers=args.workers, valid=valid)
     if args.plot is not None:
-        result.plot(args.plot)
+        result.plot(args.plot, overwrite=args.overwrite)
     return json.dumps(result.to_json(), indent=1) if args.json else str(result)

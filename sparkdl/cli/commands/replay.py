@@ -6,18 +6,22 @@ sparkdl replay config.toml --from 2013-02-01 --to 2013-02-20 --plot replay.png
 from __future__ import annotations
 
 import argparse
-import io
 import posixpath
 from collections.abc import Sequence
 
-from sparkdl._plotting import create_subplots, save_figure
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
-from sparkdl.cli.commands.retrain import open_output_filesystem
+from sparkdl._plotting import create_subplots, is_plot, render_figure
+from sparkdl.cli._output_files import check_output_file, list_inputs
+from sparkdl.cli.command import (
+    add_config_options,
+    add_master_option,
+    add_overwrite_option,
+    create_parser,
+    start_session,
+)
+from sparkdl.cli.commands.retrain import check_json_option, open_output_filesystem
 from sparkdl.config import load
 from sparkdl.errors import ConfigError
 from sparkdl.lake import replay
-from sparkdl.storage.location import Location
-from sparkdl.storage.records import stringify_non_finite, write_json
 
 PLOT_FORMATS = ("png", "svg", "pdf")
 
@@ -30,6 +34,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--to", dest="last", metavar="PARTITION", required=True, help="last partition")
     parser.add_argument("--plot", metavar="FILE", help="also plot the result into this .png, .svg or .pdf file")
     parser.add_argument("--json", metavar="FILE", help="also write the result to this JSON file")
+    add_overwrite_option(parser)
     add_config_options(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
@@ -38,27 +43,25 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Print the metric of each partition, and write the requested files."""
     config = load(args.conf, args.set, args.allow_code)
-    plot_format = None if args.plot is None else _check_plot_file(args.plot)
+    if args.plot is not None:
+        _check_plot_format(args.plot)
     spark = start_session("sparkdl replay", args.master)
-    for flag, path in (("--plot", args.plot), ("--json", args.json)):
-        if path is not None:
-            Location(open_output_filesystem(path), path).require_outside_tables(flag)
+    inputs = list_inputs(config, args.conf)
+    write_result = check_json_option(args, [*inputs, args.plot], "metric", "means", "steps")
+    if args.plot is not None:
+        files = open_output_filesystem(args.plot)
+        write_plot = check_output_file(files, "--plot", args.plot, is_plot, overwrite=args.overwrite, inputs=inputs)
     result = replay(config, args.first, args.last, spark=spark)
     print(result)
-    if args.json is not None:
-        write_json(open_output_filesystem(args.json), args.json, stringify_non_finite(result.to_json()))
+    write_result(result.to_json())
     if args.plot is not None:
-        image = io.BytesIO()
-        save_figure(result.plot(), image, format=plot_format)
-        open_output_filesystem(args.plot).write_bytes(args.plot, image.getvalue())
+        write_plot(render_figure(result.plot(), args.plot))
         print(f"plot: {args.plot}")
     return 0
 
 
-def _check_plot_file(path: str) -> str:
-    """Return the file's format. Raise before the long replay if the format is unknown or matplotlib is missing."""
-    suffix = posixpath.splitext(path)[1].lower().removeprefix(".")
-    if suffix not in PLOT_FORMATS:
+def _check_plot_format(path: str) -> None:
+    """Raise before the long replay if the format is unknown or matplotlib is missing."""
+    if posixpath.splitext(path)[1].lower().removeprefix(".") not in PLOT_FORMATS:
         raise ConfigError(f"--plot must end in .png, .svg or .pdf; got {path!r}. Change the file name.")
     create_subplots()
-    return suffix

@@ -8,13 +8,21 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
+from typing import Any
 
 from sparkdl._compat import warn_deprecated
 from sparkdl.api.filesystem import resolve_filesystem
-from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
+from sparkdl.cli._output_files import check_output_file, list_inputs
+from sparkdl.cli.command import (
+    add_config_options,
+    add_master_option,
+    add_overwrite_option,
+    create_parser,
+    start_session,
+)
 from sparkdl.config import Config, load
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
@@ -22,8 +30,7 @@ from sparkdl.lake import Registry, RetrainResult, retrain, retrain_range
 from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.storage.location import Location
-from sparkdl.storage.records import write_json
+from sparkdl.storage.records import encode_json, has_json_keys
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -38,6 +45,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--from-scratch", action="store_true", help="do not start from the production weights")
     parser.add_argument("--anew", action="store_true", help="deprecated alias of --from-scratch")
     parser.add_argument("--json", metavar="FILE", help="also write the record of the last run to this JSON file")
+    add_overwrite_option(parser)
     add_config_options(parser)
     add_master_option(parser)
     args = parser.parse_args(argv)
@@ -55,8 +63,7 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError("--dry-run and --from-scratch cannot be used in a backfill. Use --as-of instead of --from.")
     config = load(args.conf, args.set, args.allow_code)
     spark = start_session("sparkdl retrain", args.master)
-    if args.json is not None:
-        Location(open_output_filesystem(args.json), args.json).require_outside_tables("--json")
+    write = check_json_option(args, list_inputs(config, args.conf), "as_of", "began")
     started = datetime.now(timezone.utc).isoformat(timespec="seconds")
     if args.as_of is not None:
         try:
@@ -64,17 +71,17 @@ def run(args: argparse.Namespace) -> int:
                 config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, from_scratch=args.from_scratch
             )
         except BaseException:
-            _write_run_summary_json(_find_latest_run_record(config, started), args.json)
+            write(_find_latest_run_record(config, started))
             raise
-        code = _report_retraining_result(result, args.json)
+        code = _report_retraining_result(result, write)
         if args.from_scratch:
             _require_lost_rows_removed(result)
         return code
     code = 0
     for outcome in retrain_range(config, args.first, args.last, spark=spark, force=args.force):
-        code = _report_retraining_result(outcome, args.json)
+        code = _report_retraining_result(outcome, write)
         if isinstance(outcome, DataError):
-            _write_run_summary_json(_find_latest_run_record(config, started), args.json)
+            write(_find_latest_run_record(config, started))
     return code
 
 
@@ -99,9 +106,15 @@ def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
     return None
 
 
-def _write_run_summary_json(record: RunRecord | None, path: str | None) -> None:
-    if record is not None and path is not None:
-        write_json(open_output_filesystem(path), path, record)
+def check_json_option(args: argparse.Namespace, inputs: Sequence[str | None], *keys: str) -> Callable[[Any], None]:
+    """Check --json, whose earlier file has these `keys`. Return a function that writes a result, unless it is None."""
+    if args.json is None:
+        return lambda result: None
+    files = open_output_filesystem(args.json)
+    write = check_output_file(
+        files, "--json", args.json, lambda old: has_json_keys(old, *keys), overwrite=args.overwrite, inputs=inputs
+    )
+    return lambda result: None if result is None else write(encode_json(result))
 
 
 def open_output_filesystem(path: str) -> Files:
@@ -109,13 +122,13 @@ def open_output_filesystem(path: str) -> Files:
     return resolve_filesystem(path) if is_remote(path) else LocalFiles()
 
 
-def _report_retraining_result(result: RetrainResult | DataError, json_path: str | None) -> int:
-    """Print the outcome of one retraining run, write its summary to `json_path` if given, and return the exit code."""
+def _report_retraining_result(result: RetrainResult | DataError, write: Callable[[RunRecord], None]) -> int:
+    """Print the outcome of one retraining run, pass its summary to `write`, and return the exit code."""
     if isinstance(result, DataError):
         print(f"error: {redact_text(str(result))}", file=sys.stderr)
         return result.exit_code
     print(result)
     if result.path is not None:
         print(f"record: {result.path}")
-    _write_run_summary_json(result.record, json_path)
+    write(result.record)
     return DataError.exit_code if result.decision == "quarantined" else 0

@@ -34,6 +34,7 @@ from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli._histories import add_history_options, convert_history_options
 from sparkdl.cli._image_columns import apply_layout, label_by_subfolder, warn_unless_shipped
+from sparkdl.cli._output_files import list_inputs
 from sparkdl.cli.autoconfig import add_data_options, needs_label, open_training_data, select_columns
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
@@ -69,7 +70,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--effort", choices=get_args(Effort), help="on a small table: 1 network, 5, or 12 selected ones"
     )
-    parser.add_argument("--overwrite", action="store_true", help="replace an existing model")
+    parser.add_argument("--overwrite", action="store_true", help="replace an existing model, metrics and history")
     parser.add_argument("--profile", action="store_true", help="print the time spent per phase and layer")
     parser.add_argument("--contamination", type=float, metavar="SHARE", help="share of rows that --task anomaly flags")
     add_history_options(parser)
@@ -107,6 +108,7 @@ def run(args: argparse.Namespace) -> int:
     if args.verbose:
         print(job.format_config(config))
     config, spark = _start_spark_if_needed(config, args.master)
+    check_output_paths(config.output, checkpoints=config.checkpoint.folder, inputs=list_inputs(config, args.conf))
     outcome = job.train(
         config,
         spark,

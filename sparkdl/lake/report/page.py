@@ -22,6 +22,7 @@ from sparkdl.lake.report._health import VERDICTS, HealthCheck, estimate_age_limi
 from sparkdl.lake.report._monitoring import render_monitoring
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
+from sparkdl.storage.outputs import require_replaceable_file, write_file
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
 PAGE = "index.html"
@@ -129,8 +130,18 @@ def write_retraining_report(registry: RegistryReader, *, update_caches: bool = T
         versions={version.name for version in registry.versions()} if holders else None,
         location=str(redact(registry.root)),
     )
-    registry.files.write_bytes(path, text.encode())
+    try:
+        require_replaceable_file(registry.files, path, _is_page)
+    except ConfigError:
+        raise ConfigError(
+            f"{redact(path)} is kept, because it is not sparkdl's page. Move it to get the report."
+        ) from None
+    write_file(registry.files, path, text.encode(), _is_page)
     return path
+
+
+def _is_page(content: bytes) -> bool:
+    return re.search(rb"\n<title>[^<]*: (production status|retraining history)</title>\n", content) is not None
 
 
 def _assume_status(log: Sequence[LogEntry]) -> RegistryStatus:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -17,6 +18,7 @@ from typing import Any
 
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, LocalFiles
+from sparkdl.storage.outputs import require_replaceable_file, write_file
 from sparkdl.train.callbacks.monitor import BestEpochTracker, MonitoredMetric, MonitorMode
 from sparkdl.train.state import TrainState
 
@@ -361,10 +363,20 @@ class HistoryFile(Callback):
     Args:
         path: Output path. The format is CSV for .csv, JSON Lines for .jsonl, and a JSON list otherwise.
         files: File system to write to. Defaults to the local disk.
+        overwrite: Replace the file even if it is not a history that sparkdl wrote.
+
+    Raises:
+        ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
     """
 
     path: str | os.PathLike[str]
     files: Files = field(default_factory=LocalFiles)
+    overwrite: bool = field(default=False, kw_only=True)
+
+    def __post_init__(self) -> None:
+        self._written = b""
+        path = os.fspath(self.path)
+        require_replaceable_file(self.files, path, is_history_file, overwrite=self.overwrite, option="overwrite=True")
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         # A failed write is logged and does not stop training.
@@ -375,6 +387,16 @@ class HistoryFile(Callback):
         else:
             text = history.to_json_lines() if path.endswith(".jsonl") else history.to_json() + "\n"
         try:
-            self.files.write_bytes(path, text.encode())
-        except OSError as e:
+            write_file(self.files, path, text.encode(), self._is_own, overwrite=self.overwrite, option="overwrite=True")
+            self._written = text.encode()
+        except (OSError, ConfigError) as e:
             log.warning("the history could not be written; training continues: %s", e)
+
+    def _is_own(self, content: bytes) -> bool:
+        return content == self._written or is_history_file(content)
+
+
+def is_history_file(content: bytes) -> bool:
+    """Return whether a file is a training history, by the names in its CSV header or its first JSON record."""
+    first = content.partition(b"}" if content.startswith((b"[", b"{")) else b"\n")[0]
+    return set(re.findall(rb"\w+", first)) >= {b"epoch", b"step", b"seconds", b"samples_per_s"}

@@ -48,18 +48,6 @@ def test_sibling_models_keep_separate_metrics(rows: str, tmp_path: Path) -> None
     assert {p.name for p in tmp_path.iterdir()} == {"a", "b", "rows.parquet"}
 
 
-def test_metrics_beside_the_model_are_refreshed_only_if_they_would_be_stale(rows: str, tmp_path: Path) -> None:
-    legacy = tmp_path / "metrics.json"
-    first = train(rows, {"model": tmp_path / "a", "metrics": legacy}).metrics  # the first release's layout
-    train(rows, {"model": tmp_path / "b", "overwrite": True})
-    assert json.loads(legacy.read_text()) == first
-    second = train(rows, {"model": tmp_path / "a", "overwrite": True}, hidden=[7]).metrics
-    assert json.loads(legacy.read_text()) == second != first
-    legacy.write_text('{"revenue": 3}')
-    train(rows, {"model": tmp_path / "a", "overwrite": True})
-    assert legacy.read_text() == '{"revenue": 3}'
-
-
 @pytest.mark.parametrize("name", ["model", "metrics"])
 def test_existing_output_is_rejected_before_reading_data(tmp_path: Path, name: str) -> None:
     (tmp_path / "there").mkdir()
@@ -85,7 +73,9 @@ def test_model_falls_back_to_a_sibling_folder_if_its_path_is_taken(rows: str, tm
         TrainingError, match=r"could not be written to .*model \(.*exists.* It was saved to (.*model-\w{8})\.$"
     ) as e:
         train(rows, {"model": tmp_path / "model"}, on_start=other_job)
-    assert sparkdl.load(str(e.value).rpartition(" ")[2].rstrip(".")).classes == (0, 1)
+    fallback = str(e.value).rpartition(" ")[2].rstrip(".")
+    assert sparkdl.load(fallback).classes == (0, 1)
+    assert os.stat(fallback).st_mode & 0o777 == 0o700
 
 
 @pytest.fixture
