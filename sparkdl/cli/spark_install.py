@@ -111,6 +111,13 @@ def _read_shell_words(script: Path, variables: dict[str, str]) -> list[str]:
     return expanded
 
 
+def read_spark_env() -> dict[str, str]:
+    """Return the environment of Spark's launcher, with the assignments of its wrappers and of spark-env.sh."""
+    _, variables = _follow_wrappers()
+    _read_shell_words(find_conf_folder() / "spark-env.sh", variables)
+    return variables
+
+
 def read_spark_defaults(path: str | None = None) -> dict[str, str]:
     """Read the Spark properties in `path`, or in the installation's spark-defaults.conf if there is one.
 

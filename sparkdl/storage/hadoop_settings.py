@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+from sparkdl._security import find_classic_session, get_applied_hadoop_settings
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 
@@ -33,10 +34,15 @@ RELEVANT = (
     r"^(fs\.(s3a?|azure|gs)|google\.cloud)\..*(?i:key|token|auth|credential|encryption|cse|endpoint|ssl|https|proxy"
     r"|sign|acl|access|requester|factory|storage|header|client\.(?!type))"
 )
+HDFS_CLIENT_SETTINGS = (
+    r"^(fs\.(defaultFS|viewfs\.mounttable\..*)|hadoop\.(security\.authentication|rpc\.protection)"
+    r"|dfs\.(nameservices|ha\.namenodes\..*|namenode\.rpc-address.*|client\.(failover\..*|use\.datanode\.hostname)"
+    r"|data\.transfer\.protection|replication))$"
+)
 # The subject of a storage option of the user, who thereby replaces the session's settings on that subject.
 SUBJECTS = {
     "identity": r"(access|account|master|sas).key|client.secret|service.account|credentials|token|skip.signature|role"
-    r"|profile|azure.cli|emulator",
+    r"|profile|azure.cli|emulator|signer|anonymous",
     "endpoint": r"endpoint|emulator|base.url",
     "region": r"region",
     "encryption": r"encryption|(^|[._])sse[._]",
@@ -99,6 +105,13 @@ class StoreSettings:
             raise ConfigError(self.describe_refusal(names, client, advice))
 
 
+def read_active_settings(url: str, explicit: Collection[str] = (), spark: Any = None) -> StoreSettings:
+    """Translate the settings of `spark`, of the running classic session, or of a command that starts no session."""
+    if (spark := spark if hasattr(spark, "_jvm") else find_classic_session()) is not None:
+        return read_store_settings(spark, url, explicit)
+    return translate_store_settings(url, get_applied_hadoop_settings(), explicit)
+
+
 def read_store_settings(spark: Any, url: str, explicit: Collection[str] = ()) -> StoreSettings:
     """Translate a classic session's settings for the object store at `url`. See `translate_store_settings`."""
     return read_hadoop_configuration(spark._jvm, spark._jsparkSession.sessionState().newHadoopConf(), url, explicit)
@@ -108,8 +121,8 @@ def read_hadoop_configuration(jvm: Any, conf: Any, url: str, explicit: Collectio
     """Translate a Java `Configuration`, including the secrets in its key stores."""
     names = conf.getValByRegex(RELEVANT).keySet().toString()[1:-1].split(", ")
     values = {name: str(conf.get(name, "")) for name in names if name}
-    own = [f"fs.s3a.bucket.{urlsplit(url).netloc}.{S3A_KEY_STORES}", f"fs.s3a.{S3A_KEY_STORES}"]
-    stores = [next(filter(None, map(values.get, own)), None) if url.startswith("s3") else None, conf.get(KEY_STORES)]
+    own = [values.pop(name, "") for name in _list_s3a_key_store_settings(url)]
+    stores = [next(filter(None, own), None), conf.get(KEY_STORES)]
     if any(stores):
         conf = jvm.org.apache.hadoop.conf.Configuration(conf)
         conf.set(KEY_STORES, ",".join(filter(None, stores)))
@@ -126,12 +139,26 @@ def translate_store_settings(url: str, values: Mapping[str, str], explicit: Coll
         url: An S3, Azure or GCS URL.
         values: Hadoop's settings by their full names.
         explicit: Names of the user's own storage options, in any library's spelling. These take precedence.
+
+    Raises:
+        ConfigError: If the credentials may be in a key store, which only `read_hadoop_configuration` can read.
     """
     parts = urlsplit(url)
     translator = _Translator(StoreSettings(f"{parts.scheme}://{parts.netloc}"), values, explicit)
+    stores = [name for name in (*_list_s3a_key_store_settings(url), KEY_STORES) if name in translator.values]
+    if stores and translator.decides("identity"):
+        raise ConfigError(
+            f"{stores[0]} names a key store, which only Spark can read and apply to {redact(url)}. Remove "
+            "training.backend, so that the job runs on Spark."
+        )
     {"s3": _translate_s3a, "ab": _translate_abfs, "gs": _translate_gcs}[parts.scheme[:2]](translator, parts.netloc)
     redact(translator.result.options, "options")  # registers the secrets, so that error messages mask them
     return translator.result
+
+
+def _list_s3a_key_store_settings(url: str) -> list[str]:
+    scopes = [f"fs.s3a.bucket.{urlsplit(url).netloc}", "fs.s3a"] if url.startswith("s3") else []
+    return [f"{scope}.{S3A_KEY_STORES}" for scope in scopes]
 
 
 class _Translator:

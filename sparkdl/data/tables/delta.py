@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from sparkdl.data.tables.options import Revision, to_text_options
 from sparkdl.data.tables.scans import LakeFile, Scan, TableSource, split_by_size, to_datetime
+from sparkdl.data.tables.session_settings import resolve_for_deltalake
 from sparkdl.errors import ConfigError, DataError, require_package
 
 MIN_VERSION = (1, 6, 6)
@@ -58,8 +59,12 @@ class DeltaReader:
 
     def __init__(self, source: TableSource, version: str | None = None) -> None:
         revision, settings = source.parse_options()
-        settings = {**source.hadoop, **settings}
-        table = import_deltalake().DeltaTable(source.path, None if version is None else int(version), settings)
+        assert source.path is not None
+        url, inherited = (
+            (source.path, source.hadoop) if source.hadoop else resolve_for_deltalake(None, source.path, settings)
+        )
+        settings = {**inherited, **settings}
+        table = import_deltalake().DeltaTable(url, None if version is None else int(version), settings)
         if revision is not None and version is None:
             _load_revision(table, source, revision)
         unsupported = find_unreadable_features(table)

@@ -17,6 +17,7 @@ from sparkdl.credentials import redact
 from sparkdl.data.tables.iceberg_metadata import find_metadata_file, is_metadata_file
 from sparkdl.data.tables.options import Revision
 from sparkdl.data.tables.scans import LakeFile, Scan, TableNotFoundError, TableSource, split_by_size
+from sparkdl.data.tables.session_settings import IO_CLASS, CatalogFileIO, add_pyiceberg_settings, open_file_io
 from sparkdl.errors import ConfigError, DataError
 
 USE_CONNECTOR = "install Iceberg's Spark connector. For retraining, also set lake.table without lake.format"
@@ -40,7 +41,9 @@ class IcebergReader:
 
     def __init__(self, source: TableSource, version: str | None = None) -> None:
         revision, settings = source.parse_options()
-        settings = {**source.hadoop, **settings}
+        settings = (
+            {**source.hadoop, **settings} if source.hadoop else add_pyiceberg_settings(source.path or "", settings)
+        )
         self.table = table = _load_table(source, settings)
         selected, is_branch_head = _select_snapshot(table, source, revision)
         self.version = version or str(selected.snapshot_id)
@@ -88,7 +91,7 @@ def _load_table(source: TableSource, settings: Mapping[str, str]) -> Any:
 
     try:
         if source.path is None:
-            return _load_catalog(settings).load_table(source.name)
+            return _load_catalog_table(source.name, settings)
         path = source.path if is_metadata_file(source.path) else _find_current_file(source.path, filesystem, inner_path)
         return _load_static_table(path, settings)
     except (NoSuchTableError, NoSuchNamespaceError):
@@ -103,6 +106,15 @@ def _load_table(source: TableSource, settings: Mapping[str, str]) -> Any:
         raise DataError(
             f"pyiceberg cannot read {source}, which has {reason}. Upgrade pyiceberg, or {USE_CONNECTOR}."
         ) from None
+
+
+def _load_catalog_table(name: str | None, settings: Mapping[str, str]) -> Any:
+    """Open a catalog's table with the application's storage settings for the bucket that the catalog names."""
+    catalog = _load_catalog(settings)
+    catalog.properties.setdefault(IO_CLASS, f"{CatalogFileIO.__module__}.{CatalogFileIO.__name__}")
+    table = catalog.load_table(name)
+    table.io = open_file_io(table.metadata_location or table.location(), table.io.properties)
+    return table
 
 
 def _load_catalog(settings: Mapping[str, str]) -> Any:

@@ -10,6 +10,7 @@ import pytest
 
 from sparkdl.__main__ import main
 from sparkdl._security import get_security, parse_security
+from sparkdl.cli._hadoop_site import read_hadoop_site
 from sparkdl.data.shards import writer
 from tests.support.s3 import run_s3_server
 from tests.support.spark_processes import environment
@@ -51,10 +52,10 @@ def test_a_local_backend_encrypts_as_the_defaults_say(tmp_path: Path, monkeypatc
     monkeypatch.setattr("sparkdl.api.filesystem.get_active_session", lambda: None)
     Path("rows.csv").write_text("x,y\n" + "".join(f"{i},{i % 2}\n" for i in range(40)))
     Path("spark-defaults.conf").write_text(
-        "spark.io.encryption.enabled true\n"
-        "spark.hadoop.fs.s3a.encryption.algorithm SSE-KMS\n"
-        "spark.hadoop.fs.s3a.encryption.key made-up-kms-key\n"
+        "spark.io.encryption.enabled true\nspark.hadoop.fs.s3a.encryption.key made-up-kms-key\n"
     )
+    setting = "<name>fs.s3a.encryption.algorithm</name><value>SSE-KMS</value>"
+    Path("core-site.xml").write_text(f"<configuration><property>{setting}</property></configuration>")
     encrypted = []
     create = writer.EncryptingWriter
     monkeypatch.setattr(writer, "EncryptingWriter", lambda path, key: encrypted.append(path) or create(path, key))
@@ -69,3 +70,19 @@ def test_a_local_backend_encrypts_as_the_defaults_say(tmp_path: Path, monkeypatc
 def test_warnings_are_masked() -> None:
     done = subprocess.run([sys.executable, "-c", WARN], env=environment(), capture_output=True, text=True, check=True)
     assert done.stderr == "WARNING root: cannot parse '***'\n"
+
+
+def test_hadoop_files_are_found_through_spark_env_and_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SPARK_CONF_DIR", str(tmp_path))
+    monkeypatch.setenv("SITE_KEY", "made-up")
+    (tmp_path / "hadoop").mkdir()
+    (tmp_path / "spark-env.sh").write_text(f"export HADOOP_CONF_DIR={tmp_path}/hadoop\n")
+    (tmp_path / "hadoop/keys.xml").write_text(
+        '<configuration><property name="a" value="${env.SITE_KEY}"/></configuration>'
+    )
+    (tmp_path / "hadoop/core-site.xml").write_text(
+        '<configuration xmlns:xi="http://www.w3.org/2001/XInclude"><xi:include href="keys.xml"/>'
+        '<xi:include href="absent.xml"><xi:fallback/></xi:include>'
+        "<property><name> b </name><value>${a}/${env.ABSENT:-x}</value></property></configuration>"
+    )
+    assert read_hadoop_site() == {"spark.hadoop.a": "made-up", "spark.hadoop.b": "made-up/x"}

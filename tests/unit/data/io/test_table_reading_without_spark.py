@@ -4,6 +4,7 @@ import gzip
 import http.server
 import json
 import pickle
+import re
 import shutil
 import threading
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ import pytest
 from pyiceberg.catalog import load_catalog
 
 import sparkdl
+from sparkdl._security import apply_properties
 from sparkdl.data import DataFiles, read_path
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.tables.opening import open_table
@@ -158,3 +160,34 @@ def test_library_errors_have_no_terminal_colors():
 def test_table_may_be_named_like_a_text_file(tmp_path):
     deltalake.write_deltalake(tmp_path / "sales.csv", ROWS)
     assert read(tmp_path / "sales.csv") == [1, 2, 3, 4]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["delta", "iceberg", "catalog"])
+def test_tables_are_read_with_the_storage_settings_of_the_application(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr("sparkdl.storage.hadoop_settings.find_classic_session", lambda: None)  # left by other tests
+    with run_s3_server() as s3:
+        catalog = {"name": "c", "type": "sql", "uri": f"sqlite:///{tmp_path}/catalog.db"}
+        if kind == "delta":
+            deltalake.write_deltalake(f"{s3.url}/t", ROWS, storage_options=s3.options)
+            source = TableSource("delta", f"{s3.url}/t")
+        else:
+            writer = load_catalog(**catalog, warehouse=s3.url, **{"s3.endpoint": s3.endpoint, "s3.region": "us-east-1"})
+            writer.create_namespace("db")
+            table = writer.create_table("db.t", ROWS.schema)
+            table.append(ROWS)
+            by_path = TableSource("iceberg", table.metadata_location)
+            source = by_path if kind == "iceberg" else TableSource("iceberg", None, "db.t", catalog)
+        keys = set()
+        s3.intercept = lambda request: keys.add(re.search(r"Credential=([\w-]+)", request["HTTP_AUTHORIZATION"])[1])
+        settings = {"endpoint": s3.endpoint, "endpoint.region": "us-east-1", "access.key": "site", "secret.key": "b"}
+        properties = {f"spark.hadoop.fs.s3a.bucket.{s3.bucket}.{name}": value for name, value in settings.items()}
+        with apply_properties(properties):
+            reader = open_table(source)
+        if kind != "delta":  # its scan would hold the GIL, which this process's server needs
+            ((scan, _),) = pickle.loads(pickle.dumps(reader.plan_scans(reader.files, 1)))
+            assert pa.Table.from_batches(scan(["x"]))["x"].to_pylist() == [1, 2, 3, 4]
+        assert keys == {"site"}
+        for name in ("fs.s3a.aws.credentials.provider", "hadoop.security.credential.provider.path"):
+            with apply_properties({f"spark.hadoop.{name}": "custom"}), pytest.raises(ConfigError, match=name):
+                open_table(source)
