@@ -97,12 +97,13 @@ def get_security() -> Security:
 
     A Spark Connect session counts once it has been used, because asking an unreachable server would block for minutes.
     """
+    known = {session: security for session, security in list(_by_session.items()) if _is_running(session)}
     spark = find_classic_session()
     if spark is not None:
+        remote = [security for session, security in known.items() if not hasattr(session, "_jvm")]
         with suppress(Exception):  # py4j's errors: the JVM has ended, and with it the application
-            return read_security(spark)
-    known = [security for session, security in list(_by_session.items()) if _is_running(session)]
-    return _combine(_inherited, *known, *(security for security, _ in _applied))
+            return _combine(read_security(spark), *remote)
+    return _combine(_inherited, *known.values(), *(security for security, _ in _applied))
 
 
 def inherit_security(security: Security) -> None:
