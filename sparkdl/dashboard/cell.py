@@ -7,7 +7,8 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from typing_extensions import Self
@@ -62,8 +63,7 @@ class CellDisplay:
         listener.unsubscribe(self._add_warning)
         self._thread.join(MAX_PAUSE_S)
         self._warnings = [text for text in self._warnings if text != STOPPING]
-        if "?" in self.dashboard:  # a saved notebook must not keep the token
-            self.dashboard = ""
+        self.dashboard = ""  # a saved notebook must not keep the token
         if not self._publish():
             for text in self._warnings:
                 log.warning("%s", text)
@@ -114,6 +114,18 @@ class CellDisplay:
         transient = {"display_id": uuid.uuid4().hex}
         publisher.publish({"text/plain": f"Warning: {text}"}, metadata={}, transient=transient, update=False)
         publisher.publish({"text/plain": ""}, metadata={}, transient=transient, update=True)
+
+
+@contextmanager
+def show_temporarily(text: str) -> Iterator[None]:
+    """Show a line in the notebook until the context exits, so that the saved notebook does not keep it."""
+    publish = sys.modules["IPython"].get_ipython().display_pub.publish
+    transient = {"display_id": uuid.uuid4().hex}
+    publish({"text/plain": text}, metadata={}, transient=transient, update=False)
+    try:
+        yield
+    finally:
+        publish({"text/plain": ""}, metadata={}, transient=transient, update=True)
 
 
 def choose_pause(elapsed_s: float) -> float:
