@@ -207,7 +207,8 @@ def _stamp_image_files(rows: DataFrame, names: Sequence[str]) -> list[Column]:
         kind = rows.schema[name].dataType
         has_path = isinstance(kind, T.StructType) and "path" in kind.names
         if has_path or isinstance(kind, T.StringType):
-            stamps.append(F.udf(stamp_image_file)(quote_column(name)["path"] if has_path else quote_column(name)))
+            path = quote_column(name)["path"] if has_path else quote_column(name)
+            stamps.append(F.udf(stamp_image_file, useArrow=False)(path))
     return stamps
 
 
