@@ -12,6 +12,7 @@ from sparkdl._security import HADOOP_PREFIX
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_env
 from sparkdl.errors import ConfigError
 
+FOLDER_VARIABLES = ("HADOOP_CONF_DIR", "YARN_CONF_DIR")
 INCLUDE = "{http://www.w3.org/2001/XInclude}include"
 REFERENCE = re.compile(r"\$\{(?:env\.(\w+)(?::?-([^{}]*))?|([^{}$ ]+))\}")
 MAX_SUBSTITUTIONS = 20  # as in Hadoop
@@ -24,10 +25,10 @@ def read_hadoop_site() -> dict[str, str]:
         ConfigError: If such a file cannot be read.
     """
     variables = read_spark_env()
-    folders = [find_conf_folder(), *filter(None, map(variables.get, ("HADOOP_CONF_DIR", "YARN_CONF_DIR")))]
+    folders = [find_conf_folder(), *(Path(variables[name]) for name in FOLDER_VARIABLES if variables.get(name))]
     values: dict[str, str] = {}
     for name in ("core-site.xml", "hdfs-site.xml"):
-        if paths := [Path(folder, name) for folder in folders if os.path.exists(Path(folder, name))]:
+        if paths := [folder / name for folder in folders if os.path.exists(folder / name)]:
             values.update(_read_properties(paths[0]))
 
     def substitute(match: re.Match[str]) -> str:

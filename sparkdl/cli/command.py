@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._security import apply_properties
+from sparkdl.cli._hadoop_site import read_hadoop_site
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
 from sparkdl.credentials import mask_known_text, redact, redact_text
 from sparkdl.data.io.warnings import warn_once
@@ -218,7 +219,7 @@ def _apply_launch_properties() -> None:
         with suppress(ConfigError):  # a wrong SPARK_HOME does not stop a command that needs no Spark
             properties = read_spark_defaults()
     if (cleanup := _command_cleanup.get(None)) is not None:
-        cleanup.enter_context(apply_properties(properties))
+        cleanup.enter_context(apply_properties(read_hadoop_site() | properties))
 
 
 def _has_unused_hive_metastore(settings: Mapping[str, str]) -> bool:

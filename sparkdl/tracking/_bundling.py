@@ -49,7 +49,7 @@ def copy_imported_modules(modules: Collection[str], target: Path) -> None:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(source)
             with suppress(SyntaxError):  # an optional module for another Python version
-                pending.update(_list_imports(ast.parse(source), spec.parent))
+                pending.update(_list_imports(ast.parse(source), spec.parent or ""))
         pending -= seen
 
 
