@@ -61,7 +61,7 @@ def test_the_lost_rows_leave_the_predictions_without_a_mask(job, spark):
         file.chmod(0o640)
     job.lake.delete()
     others = sorted(read_learned(job)["id"].to_pylist())
-    assert "Delete 15 stored predictions" in run_command("erase", job.config, "--dry-run").text
+    assert "Delete 15 of the predictions" in run_command("erase", job.config, "--dry-run").text
     assert len(read_ids(job.folder / "scored")) == 70
     assert erase(job.config, confirm=True, accept_worse=True).versions == ("000001",)
     assert sorted(row.id for row in spark.read.parquet(str(job.folder / "scored")).collect()) == others
@@ -107,6 +107,31 @@ def test_the_predictions_of_an_unchanged_text_lake_are_no_finding(job, spark):
     job.config.write_text(job.config.read_text().replace('path = "lake"', 'path = "csv"\nformat = "csv"'))
     store(job, rows, day=7)
     assert search(job, spark).left == []
+
+
+def test_a_recommenders_lists_are_compared_by_their_user(job, spark):
+    sections = job.config.read_text().partition("[registry]")[2]
+    job.config.write_text(f'[interactions]\nuser = "shop"\nitem = "id"\n[registry]{sections}')
+    path = job.folder / "scored/day=3/part-00000.parquet"
+    path.parent.mkdir(parents=True)
+    column = load(job.config).resolve_task().result_column
+    pq.write_table(pa.table({"shop": ["shop", PERSON], column: [[{"item": 1, "score": 1.0}]] * 2}), path)
+    assert search(job, spark).left == []
+    job.lake.delete()
+    assert "has rows that the lake lacks" in search(job, spark).left[0]
+    assert (search(job, spark, PERSON).left, pq.ParquetFile(path).read()["shop"].to_pylist()) == ([], ["shop"])
+
+
+def test_a_table_that_the_catalog_lacks_is_named(job, spark):
+    job.config.write_text(job.config.read_text().replace('path = "scored"', 'table = "absent"'))
+    assert "absent cannot be cleaned" in search(job, spark).left[0]
+
+
+def test_a_stopped_scoring_job_leaves_no_rows_unnoticed(job, spark):
+    store(job, read_learned(job), folder="scored/.sparkdl.staging-01234567/new")
+    (job.folder / ".scored.scoring-0123").mkdir()
+    (left,) = search(job, spark, PERSON).left
+    assert (".scored.scoring-0123 has" in left, list(job.folder.glob("scored/**/*.parquet"))) == (True, [])
 
 
 def test_a_value_that_the_lake_still_has_deletes_nothing(job, spark):

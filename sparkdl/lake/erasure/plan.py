@@ -89,7 +89,7 @@ class Erasure:
             lines.append(f"Delete versions {', '.join(self.versions)}.")
         if self.mlflow_versions:
             lines.append(f"Delete MLflow's versions {', '.join(self.mlflow_versions)}, with their files and runs.")
-        lines += [f"Delete {rows:,} stored predictions in {path}." for path, rows in self.predictions.items() if rows]
+        lines += [f"Delete {rows:,} of the predictions in {path}." for path, rows in self.predictions.items() if rows]
         lines += [f"Clean up after the unfinished job in {path}." for path in self.drafts]
         if not self.is_empty:
             lines.append(

@@ -77,8 +77,8 @@ def search_predictions(
         try:
             table = find_catalog_table(spark, name)
             path = describe_table(spark, table, "Location") if table else name
-            if not path:
-                raise ConfigError("it has no files of its own")
+            if not path or (table is None and monitor is not None and name == monitor.table):
+                raise ConfigError("the session's catalog has no table with files under that name.")
             location = locate(spark, path, options)
             label = str(redact(location.path))
             if label in findings.rows:

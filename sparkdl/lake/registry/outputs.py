@@ -10,6 +10,7 @@ import logging
 import posixpath
 
 from sparkdl.credentials import redact_text
+from sparkdl.errors import ConfigError
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import list_folder
 
@@ -20,12 +21,13 @@ FOLDER = "outputs"
 
 def record_output(registry: RegistryReader, name: str) -> None:
     """Record an absolute path or a table name. A job that may only read the registry gets a warning."""
-    content = redact_text(name).encode()
+    # A plain path could mean the cluster's default file system to the erasure.
+    content = redact_text(f"file:{name}" if name.startswith("/") else name).encode()
     path = posixpath.join(registry.root, FOLDER, hashlib.sha256(content).hexdigest()[:16])
     try:
         if not registry.files.exists(path):
             registry.files.write_bytes(path, content)
-    except OSError as e:
+    except (OSError, ConfigError) as e:
         log.warning("An erasure will search %s only if it is monitor.path: %s", content.decode(), redact_text(str(e)))
 
 

@@ -163,7 +163,7 @@ def test_nothing_is_deleted_without_a_replacement(job):
     with pytest.raises(DataError, match="no partitions up to 4"):
         job.erase()
     assert list_versions(job) == [1, 2, 3]
-    job.erase(as_of="5")
+    job.erase(as_of="5", accept_worse=True)  # no held-out row is left
     assert (list_versions(job), job.list_learned()) == ([4], [5])
 
 
