@@ -47,14 +47,17 @@ from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.quantize import quantize_model
-from sparkdl.storage.markers import SYSTEM_FILE
+from sparkdl.storage.location import METRICS_FILE, REPORT_FILE
+from sparkdl.storage.markers import INNER_STAGING, SYSTEM_FILE
 from sparkdl.storage.outputs import require_replaceable_file, write_file
-from sparkdl.storage.records import has_json_keys, stringify_non_finite
+from sparkdl.storage.records import has_json_keys, is_metrics_file, stringify_non_finite
+from sparkdl.storage.staging import recover
 from sparkdl.tasks import OutputColumns, Task
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import attach_task, find_named_task, get_task, require_task
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
+from sparkdl.train.checkpoint.warm_start import ENCODERS
 
 # Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
 if TYPE_CHECKING:
@@ -878,7 +881,8 @@ class TrainedModel:
 
         Args:
             path: Local path or URL, such as `s3://bucket/model`.
-            overwrite: Replace an existing model's whole folder, once the new one is completely written.
+            overwrite: Replace an existing model, once the new one is completely written. The folder keeps its
+                permissions and its other files, except the earlier model's report and metrics.
 
         Raises:
             ConfigError: If the path exists and `overwrite` is false, if it holds other files and no model,
@@ -890,11 +894,9 @@ class TrainedModel:
             >>> model.save("sides", overwrite=True)
         """
         path = os.fspath(path)
-        identify(path).require_room_for_model()
+        identify(path).require_outside_tables()
         if overwrite and is_occupied_by_non_model(path):
-            raise ConfigError(
-                f"{path} exists and is not a model, so saving there would delete other files. Choose another path."
-            )
+            raise ConfigError(f"{path} exists and is not a model. Choose a new folder, such as {path}/model.")
         write_model_folder(self, path, overwrite)
 
     def serialize_to_files(self) -> dict[str, bytes]:
@@ -1187,17 +1189,26 @@ def _is_onnx_sidecar(content: bytes) -> bool:
 
 def is_occupied_by_non_model(path: str, allowed_names: Collection[str] = ()) -> bool:
     """Return whether `path` is a file, or a folder with no model but with entries other than `allowed_names`."""
+    recover(resolve_filesystem(path), path)
     location = identify(path)
     if location.entries is None:
         return location.files.exists(path)
     if location.is_model:
         return False
-    names = {name for name in location.entries if not re.fullmatch(SYSTEM_FILE, name)}
-    known = {*FILES, *allowed_names, ".gitkeep"}
+    names = {name for name in location.entries if not re.fullmatch(f"{SYSTEM_FILE}|{INNER_STAGING}", name)}
+    known = {*FILES, ENCODERS, *allowed_names, ".gitkeep", "lost+found"}
     hidden_prefixes = tuple(f".{name}." for name in known)  # checksums and temporary files
     return any(not name.startswith(hidden_prefixes) for name in names - known)
 
 
 def write_model_folder(model: TrainedModel, path: str, overwrite: bool) -> None:
-    """Save a model. With `overwrite` this replaces anything at `path`, so check `is_occupied_by_non_model` first."""
-    save_model(resolve_filesystem(path), path, model._serializable_state, overwrite)
+    """Save a model. `overwrite` replaces the earlier model, and deletes the report and the metrics that describe it."""
+    files = resolve_filesystem(path)
+
+    def describes_model(name: str) -> bool:
+        from sparkdl.api.inspection.report import is_report
+
+        is_own = {REPORT_FILE: is_report, METRICS_FILE: is_metrics_file}.get(name)
+        return is_own is not None and is_own(files.read_bytes(f"{path.rstrip('/')}/{name}"))
+
+    save_model(files, path, model._serializable_state, overwrite, is_extra=describes_model)

@@ -16,7 +16,6 @@ from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli.saving import (
-    METRICS,
     check_model_can_be_saved,
     check_output_paths,
     save,
@@ -34,6 +33,7 @@ from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.storage.filesystems import is_remote
+from sparkdl.storage.location import METRICS_FILE
 from sparkdl.tasks.registry import choose_task, get_task
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
@@ -184,7 +184,7 @@ def save_and_test_model(
     if output.model is not None:  # save first, so that invalid test data cannot lose the model
         with defer_interrupt():
             save(model, output.model, output.overwrite)
-        metrics_path = metrics_path or posixpath.join(output.model, METRICS)
+        metrics_path = metrics_path or posixpath.join(output.model, METRICS_FILE)
     try:
         if get_stop_request().signal is not None:
             where = "" if output.model is None else f" and saved to {output.model}"

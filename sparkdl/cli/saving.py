@@ -22,6 +22,7 @@ from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError, reraise_as
 from sparkdl.nn.codec import encode
 from sparkdl.storage.files import LocalFiles, to_local_path
+from sparkdl.storage.location import METRICS_FILE, REPORT_FILE
 from sparkdl.storage.outputs import write_file
 from sparkdl.storage.records import encode_json, is_metrics_file
 from sparkdl.train import FitSpec
@@ -30,8 +31,6 @@ from sparkdl.train.checkpoint.model_io import is_model_path_taken
 
 log = logging.getLogger(__name__)
 
-REPORT = "report.html"
-METRICS = "metrics.json"
 OVERWRITE = "output.overwrite = true"
 
 
@@ -44,11 +43,11 @@ def check_output_paths(
     neither are the job's `inputs`.
     """
     if output.model is not None:
-        identify(output.model).require_room_for_model("output.model")
+        identify(output.model).require_outside_tables("output.model")
     if output.model is not None and _contains_non_model_files(output.model, output, checkpoints):
         raise ConfigError(
-            f"output.model: {output.model} exists and is not a model, so saving there would delete other files. "
-            "Choose another path."
+            f"output.model: {output.model} exists and is not a model. Choose a new folder, such as "
+            f"{output.model}/model."
         )
     existing = {
         "model": output.model is not None and is_model_path_taken(resolve_filesystem(output.model), output.model),
@@ -64,7 +63,7 @@ def check_output_paths(
 
 def _check_files(output: OutputConfig, inputs: Sequence[str | None]) -> None:
     """Check the metrics, the history and the report. output.overwrite covers only the files that the user has named."""
-    implied = {REPORT: is_report} | ({} if output.metrics else {METRICS: is_metrics_file})
+    implied = {REPORT_FILE: is_report} | ({} if output.metrics else {METRICS_FILE: is_metrics_file})
     used = list(inputs)
     for name, is_own in implied.items() if output.model else ():
         path = posixpath.join(output.model or "", name)
@@ -83,7 +82,7 @@ def _check_files(output: OutputConfig, inputs: Sequence[str | None]) -> None:
 
 
 def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str | None) -> bool:
-    own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS, REPORT) if file}
+    own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS_FILE, REPORT_FILE) if file}
     if checkpoints:
         own.add(posixpath.relpath(checkpoints, path))
     return is_occupied_by_non_model(path, own)
@@ -147,7 +146,7 @@ def save_metrics(metrics: Mapping[str, Any], path: str, output: OutputConfig) ->
 
 def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
     """Write report.html into the model folder and return its path. On failure, log it and return None."""
-    path = posixpath.join(folder, REPORT)
+    path = posixpath.join(folder, REPORT_FILE)
     try:
         build_shareable_report(model, data).save(path)
     except Exception as e:

@@ -158,7 +158,7 @@ class OutputConfig:
 
     Args:
         model: Directory for the trained model.
-        overwrite: Whether to replace an existing model.
+        overwrite: Whether to replace an existing model, and the files that `history` and `metrics` name.
         history: A .csv, .jsonl or .json file for the training history, updated after each epoch.
         metrics: File for the final metrics. Defaults to metrics.json in the model directory.
     """

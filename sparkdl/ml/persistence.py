@@ -42,7 +42,7 @@ SUMMARY = "summary"
 USERS_FOLDER = "users"  # of a recommender
 # The files of a saved stage, which may be nested in a search.
 STAGE_FILE = re.compile(
-    rf"(estimator/|bestModel/)*((metadata|{USERS_FOLDER})/(part-\d+[-.\w]*|_SUCCESS)"
+    rf"(estimator/|bestModel/)*((metadata|{USERS_FOLDER})/\.?(part-\d+[-.\w]*|_SUCCESS(\.crc)?)"
     rf"|({TRAINED}|{INITIAL})/((model|history)\.json|(weights|encoders)\.safetensors))"
 )
 
@@ -63,7 +63,7 @@ class StageWriter(MLWriter):
         path = _resolve_path(os.fspath(path), self.sparkSession)
         files = get_session_filesystem(path, self.sparkSession)
         contents = self.serialize_to_files()
-        Location(files, path).require_replaceable()
+        Location(files, path).require_outside_tables()
         try:
             publish_folder(
                 files,

@@ -19,6 +19,9 @@ from sparkdl.storage.markers import INNER_STAGING, SYSTEM_FILE
 Kind = Literal["missing", "table", "inside_table", "model", "file", "empty", "part_files", "other_files"]
 
 MODEL_FILES = ("weights.safetensors", "history.json", "model.json")
+# `sparkdl train` adds these to a model's folder.
+REPORT_FILE = "report.html"
+METRICS_FILE = "metrics.json"
 ICEBERG_METADATA = re.compile(r"v?\d[^/]*\.metadata\.json(\.gz)?")
 # Table format -> the subfolder that holds its log, and the name of an entry that must be in that subfolder.
 # Delta comes first, because a UniForm table also has Iceberg metadata, which lags behind.
@@ -176,12 +179,6 @@ class Location:
             raise ConfigError(
                 f"{key and key + ': '}Replacing {self} would delete {nested}. Move the table, or choose another path."
             )
-
-    def require_room_for_model(self, key: str = "") -> None:
-        """Raise ConfigError if the path belongs to a table, or is a model folder into which a table was written."""
-        self.require_outside_tables(key)
-        if self.is_model:
-            self.require_replaceable(key)
 
     def _detect_table_format(self, folder: str) -> str | None:
         for table_format, (log_folder, entry) in TABLE_LOGS.items():

@@ -121,7 +121,8 @@ def publish_folder(
     path = path.rstrip("/") or path
 
     def is_replaced(name: str) -> bool:
-        return is_own(re.sub(r"(^|/)\.([^/]+)\.crc$", r"\1\2", name)) or name.endswith(INCOMPLETE)
+        checked = re.sub(r"(^|/)\.([^/]+)\.crc$", r"\1\2", name)  # a stale checksum would stop Hadoop's readers
+        return (checked != name and checked in contents) or is_own(name) or name.endswith(INCOMPLETE)
 
     with stage_output(files, path, wait=True, skip_lock=skip_lock) as staging:
         exists = files.exists(path)

@@ -125,16 +125,18 @@ class Calibration:
         thresholds = [row._asdict() for row in self.compute_threshold_metrics()]
         return {"label": self.label, "curve": curve, "thresholds": thresholds}
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+    def plot(self, path: str | os.PathLike[str] | None = None, *, overwrite: bool = False) -> Figure:
         """Plot the calibration curve, and precision and recall against the threshold.
 
         Args:
             path: Optional image file to write (.png, .svg or .pdf).
+            overwrite: Replace the file even if sparkdl did not write it.
 
         Returns:
             The matplotlib figure.
 
         Raises:
+            ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
             ImportError: If matplotlib is not installed.
         """
         fig, (left, right) = create_subplots(1, 2, figsize=(9, 4))
@@ -148,7 +150,7 @@ class Calibration:
             right.plot([x for x, _ in points], [y for _, y in points], label=name)
         right.set(xlabel="threshold")
         right.legend(frameon=False)
-        return save_figure(fig, path)
+        return save_figure(fig, path, overwrite=overwrite)
 
 
 def _divide_or_none(numerator: Any, denominator: Any) -> float | None:

@@ -62,17 +62,21 @@ class Importance:
         """Return the metric, its unshuffled score and the feature importances as a JSON-serializable dict."""
         return asdict(self)
 
-    def plot(self, path: str | os.PathLike[str] | None = None, max_features: int = 30) -> Figure:
+    def plot(
+        self, path: str | os.PathLike[str] | None = None, max_features: int = 30, *, overwrite: bool = False
+    ) -> Figure:
         """Plot the importances as a bar chart with standard deviations.
 
         Args:
             path: Optional image file to write (.png, .svg or .pdf).
             max_features: Maximum number of features to show.
+            overwrite: Replace the file even if sparkdl did not write it.
 
         Returns:
             The matplotlib figure.
 
         Raises:
+            ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
             ImportError: If matplotlib is not installed.
         """
         names, means, stds = zip(*self.list_feature_importances()[:max_features], strict=True)
@@ -80,7 +84,7 @@ class Importance:
         ax.barh(range(len(names)), means, xerr=stds, tick_label=list(map(escape_label, names)), ecolor="tab:gray")
         ax.invert_yaxis()
         ax.set_xlabel(f"permutation importance ({escape_label(self.metric)})")
-        return save_figure(fig, path)
+        return save_figure(fig, path, overwrite=overwrite)
 
 
 def permutation_importance(

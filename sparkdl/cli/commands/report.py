@@ -29,9 +29,9 @@ from sparkdl.cli.command import (
     start_session,
 )
 from sparkdl.cli.commands.evaluate import _open_data
-from sparkdl.cli.saving import REPORT
 from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.errors import ConfigError
+from sparkdl.storage.location import REPORT_FILE
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -106,7 +106,7 @@ def _differ_in_validation_rows(fits: Sequence[dict[str, Any]]) -> bool:
 
 
 def _locate_report(path: str) -> str:
-    return path if path.endswith(".html") else posixpath.join(path, REPORT)
+    return path if path.endswith(".html") else posixpath.join(path, REPORT_FILE)
 
 
 def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:
@@ -122,5 +122,5 @@ def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:
 
 def _derive_model_display_name(path: str) -> str:
     """Derive a display name from a model path, for example "digits" from out/digits/model."""
-    parts = [part for part in path.split("/") if part not in ("", ".", "..", "model", REPORT)]
+    parts = [part for part in path.split("/") if part not in ("", ".", "..", "model", REPORT_FILE)]
     return parts[-1] if parts else path

@@ -83,16 +83,18 @@ class ReplayResult:
         """Return the metric's name, the means and the steps as a JSON-compatible dict."""
         return {"metric": self.metric, "means": self.means, "steps": [asdict(step) for step in self.steps]}
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+    def plot(self, path: str | os.PathLike[str] | None = None, *, overwrite: bool = False) -> Figure:
         """Plot the metric and the duration of the runs by partition.
 
         Args:
             path: File to write, such as "replay.png", or None.
+            overwrite: Replace the file even if sparkdl did not write it.
 
         Returns:
             The matplotlib figure.
 
         Raises:
+            ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
             ImportError: If matplotlib is not installed.
         """
         figure, (top, bottom) = create_subplots(2, figsize=(8, 5), sharex=True, height_ratios=(4, 1))
@@ -111,7 +113,7 @@ class ReplayResult:
         bottom.set_xticks(list(ticks), labels=labels, rotation=30, ha="right")
         for axes in (top, bottom):
             axes.spines[["top", "right"]].set_visible(False)
-        return save_figure(figure, path)
+        return save_figure(figure, path, overwrite=overwrite)
 
 
 def _format_value(value: float | None) -> str:

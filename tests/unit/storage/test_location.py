@@ -92,8 +92,9 @@ def test_python_api_writes_nothing_into_a_table(folder, name):
     assert read_files(folder) == before
 
 
-def test_model_folder_that_holds_a_table_is_not_replaced(tmp_path):
+def test_a_table_in_a_model_folder_outlives_the_model(tmp_path):
     path = shutil.copytree(MODEL, tmp_path / "model")
     deltalake.write_deltalake(path / "scores", ROWS)
-    with pytest.raises(ConfigError, match=r"would delete the Delta table .*scores"):
-        sparkdl.load(MODEL).save(path, overwrite=True)
+    before = read_files(path / "scores")
+    sparkdl.load(MODEL).save(path, overwrite=True)
+    assert read_files(path / "scores") == before
