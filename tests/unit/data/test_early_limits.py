@@ -56,7 +56,9 @@ def test_reading_stops_once_the_vocabulary_is_too_large(tmp_path: Path, monkeypa
             yield build_batch(number)
 
     with pytest.raises(DataError, match="column 'c'"):
-        write_local_shards(read_batches(), DataSpec(("c",), "y", columns={"c": Category()}), 1, str(tmp_path))
+        write_local_shards(
+            read_batches(), DataSpec(("c",), "y", columns={"c": Category(min_count=1)}), 1, str(tmp_path)
+        )
     assert len(read) == 3
 
 

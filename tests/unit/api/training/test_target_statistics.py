@@ -174,8 +174,8 @@ def test_random_labels_of_nearly_unique_ids_stay_at_chance(copies):
     assert len(get_statistics(trained.data).groups) == 2
     assert all(abs(epoch[name] - 0.5) < 0.05 for epoch in trained.history for name in ("auc", "val_auc"))
     assert trained.verdict.metrics["auc"] == pytest.approx(0.5, abs=0.05)
-    counts, means = encode(trained, rows)[:, 0].T
-    assert np.corrcoef(means[counts > 0], rows["y"][counts > 0])[0, 1] ** 2 > 0.25  # the leak that the fit avoids
+    counts, means = encode(trained, rows)[:, 0].T  # a mean has at least three rows, with unequal weights
+    assert np.corrcoef(means[counts > 0], rows["y"][counts > 0])[0, 1] ** 2 > 0.2  # the leak that the fit avoids
 
 
 def test_a_replayed_row_does_not_read_its_label(tmp_path):

@@ -49,7 +49,7 @@ def test_ids_that_occur_once_train_the_unseen_embedding():
 
 @pytest.mark.parametrize("padding", [0, -100])
 def test_padded_ids_are_encoded_like_unpadded_ones(padding, caplog):
-    lists = [[7, 5], [5], [], [9, 7, 5]]
+    lists = [[7, 5], [5], [], [9, 7, 5]] * 3
     padded = [[padding] * (i % 2) + ids + [padding] * (5 - i % 2 - len(ids)) for i, ids in enumerate(lists)]
     plain = fit(lists, LSTM, declare("categories", length=3))
     model = fit(padded, LSTM, declare("categories", length=3, padding=padding))

@@ -82,6 +82,7 @@ def test_split_and_statistics_ignore_arrival_order(spec: DataSpec, shards: int, 
 def test_statistics_cover_only_training_rows(label: str, tmp_path: Path) -> None:
     """The result must equal that of an explicit validation column."""
     spec = replace(SPEC, label=label, target="classes" if label == "label" else "values", weight="weight")
+    spec = replace(spec, min_category_count=1)  # the vocabulary tells which rows were held out
     (_, valid), info = split(TABLE, spec, tmp_path)
     words = info.preprocess.features[0].vocabulary.values.to_pylist()
     left: Counter[str] = Counter()
