@@ -67,7 +67,9 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     if season is None:
         correlations = summarize(data, spec, partial(_correlate_chunk, spec, frequency, time_format))
         season = grids.choose_season(np.sum(correlations, axis=0), values)
-    encodings = {name: _fit_scaling(np.array([part["moments"][name] for part in parts])) for name in numbers}
+    encodings: dict[str, Any] = {
+        name: _fit_scaling(np.array([part["moments"][name] for part in parts])) for name in numbers
+    }
     for name in categories:
         limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
         counts = count_values(data, name, limit).to_pylist()
