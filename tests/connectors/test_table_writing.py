@@ -2,6 +2,7 @@
 
 import shutil
 
+import deltalake
 import pytest
 
 from sparkdl.cli._output import PredictionOutputOptions
@@ -112,6 +113,14 @@ def test_catalog_table_is_written_by_name(spark, workspace, name, provider):
         spark.sql(f"ALTER TABLE {name} ADD COLUMN probability array<double>")
     require_success(*command)
     assert dict(spark.sql(f"SELECT note, count(*) FROM {name} GROUP BY 1").collect()) == {7: 200, None: 100}
+
+
+def test_a_generated_column_is_computed_again(spark, workspace, tmp_path):
+    twice = deltalake.Field("twice", "double", metadata={"delta.generationExpression": "x * 2"})
+    deltalake.DeltaTable.create(tmp_path, deltalake.Schema([deltalake.Field("x", "double"), twice]))
+    for _ in range(2):
+        require_success(*workspace.predict(tmp_path, "--overwrite"))
+    assert spark.read.load(str(tmp_path), "delta").where("twice = 2 * x").count() == 100
 
 
 def test_values_are_not_rounded_to_fit_a_column(spark):

@@ -185,6 +185,7 @@ class CopiedColumns:
         output = self.output
         assert output is not None
         if isinstance(output, TableOutput):
+            absent = list(set(absent) - output.list_generated_columns())
             columns = [name for name in self.target.partition_by if name in rows.columns]
             condition = match_partitions(rows.select(*map(quote_column, columns)), output.options)
             replaced = [] if condition is None else [output.read().where(condition)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from importlib.util import find_spec
@@ -35,6 +36,7 @@ from sparkdl.storage.pinning import build_conflict
 
 TABLE_FORMATS = ("delta", "iceberg")
 DELTALAKE_OPTIONS = f"{table_options.LIBRARY_OPTIONS['delta']}|compression"
+GENERATED_KEYS = {"delta.generationExpression", "delta.identity.start"}  # of a column's metadata
 
 
 @dataclass(frozen=True)
@@ -60,8 +62,21 @@ class TableOutput:
         if self.can_use_connector():
             return self.spark.table(self._get_name())
         assert isinstance(self.target, Location)
-        settings = {name: value for name, value in self.options.items() if name.lower() != "compression"}
-        return read_files(self.spark, self.target.path, self.format, settings)
+        return read_files(self.spark, self.target.path, self.format, self._select_storage_settings())
+
+    def list_generated_columns(self) -> set[str]:
+        """Return the columns that Delta computes in a write by path, in lower case. Only deltalake shows them."""
+        if self.format != "delta" or isinstance(self.target, str) or not find_spec("deltalake"):
+            return set()
+        with suppress(ConfigError, DataError):  # a table that only the connector can open
+            table = create_delta_writer(self.target, self._select_storage_settings()).open_table()
+            fields = [] if table is None else table.schema().fields
+            return {field.name.lower() for field in fields if field.metadata.keys() & GENERATED_KEYS}
+        return set()
+
+    def _select_storage_settings(self) -> dict[str, Any]:
+        others = table_options.find_unknown_options(self.options, table_options.LIBRARY_OPTIONS["delta"])
+        return {name: value for name, value in self.options.items() if name not in others}
 
     def exists(self) -> bool:
         """Return whether the table exists."""
