@@ -27,7 +27,7 @@ from sparkdl.lake.output.folders import list_marker_columns, require_earlier_pre
 from sparkdl.lake.output.pins import Pins
 from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.folders import replace_folder
+from sparkdl.storage.outputs import replace_rows
 
 PART_SUFFIXES = {"parquet": "snappy.parquet", "csv": "csv", "json": "json"}
 
@@ -128,7 +128,7 @@ def _replace_output(
     if output.single_file:
         write_single_file(write, LocalFiles(), output.path, pins.files)
     else:
-        with replace_folder(LocalFiles(), output.path, pinned=pins.files) as draft:
+        with replace_rows(LocalFiles(), output.path, pins.files) as draft:
             write(draft)
 
 

@@ -37,15 +37,14 @@ class PredictionOutputOptions:
 
     Columns that are copied from Parquet files and tables keep their types, and so do the columns of an existing table
     or partitioned folder. Values that are copied from a text file keep their original text in CSV output. In other
-    outputs, a value such as "007" or "1.10" stays a string, because a number would lose some of its text. Nanoseconds
-    are truncated to microseconds, and an empty CSV field becomes null. Except in CSV and JSON output, a text file's
-    time without a zone becomes an instant in the session's time zone.
+    outputs, a value such as "007" or "1.10" stays a string, because a number would lose some of its text. Spark
+    truncates nanoseconds to microseconds, and an empty CSV field becomes null.
 
     Args:
         path: Output folder, table, or file if `single_file` is set.
         format: Format of Spark's writer. With "parquet", an existing Delta or Iceberg table keeps its own format.
         options: Options of Spark's writer. In CSV output, text that a spreadsheet would evaluate gets a leading
-            apostrophe unless `escapeFormulas` is false.
+            apostrophe unless `escapeFormulas` is false or the output replaces the input.
         keep: Input columns to copy to the output. Defaults to all.
         partition_by: Columns that partition the output into folders.
         overwrite: Replace existing output. With `partition_by`, only the partitions of the new rows are replaced.
@@ -111,7 +110,7 @@ def pin_job(
         pins = Pins(pin_replaced_files(resolve_filesystem(output.path), output.path))
     if in_place:
         require_no_staged_rows(output.path, pins.files)
-    checks = [pin_input(identify(path, options), options or {}) for path in sources if _can_list(path)]
+    checks = [_pin_source(path, options or {}) for path in sources]
 
     def verify_input() -> None:
         for check in checks:
@@ -128,16 +127,15 @@ def pin_job(
         yield replace(pins, verify_input=verify_input)
 
 
-def _can_list(path: str) -> bool:
-    """Return whether this process can list the files at `path`.
+def _pin_source(path: str, options: Mapping[str, Any]) -> Callable[[], None]:
+    """Pin an input. A client of Spark Connect may lack the credentials of a remote path, so the server lists it."""
+    if is_remote(path) and (spark := get_active_session()) is not None:
+        from sparkdl.data.spark.server_files import pin_input_on_server
+        from sparkdl.spark.jobs import is_connect_session
 
-    This is false for a remote path under Spark Connect, because the client may lack the server's credentials.
-    """
-    if not is_remote(path) or (spark := get_active_session()) is None:
-        return True
-    from sparkdl.spark.jobs import is_connect_session
-
-    return not is_connect_session(spark)
+        if is_connect_session(spark):
+            return pin_input_on_server(spark, path, options)
+    return pin_input(identify(path, options), options)
 
 
 def parse_output_suffix(path: str) -> tuple[str, dict[str, str]] | None:

@@ -33,8 +33,8 @@ from sparkdl.lake.output.tables import TableOutput, convert_vector
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
-from sparkdl.storage.folders import replace_folder
 from sparkdl.storage.location import PART_FILE
+from sparkdl.storage.outputs import replace_rows
 from sparkdl.storage.pinning import pin_files
 from sparkdl.tasks.registry import get_task
 
@@ -192,7 +192,7 @@ def _write_files(scored: DataFrame, names: Sequence[str], output: PredictionOutp
         elif avoids_draft and not exists:
             _write_new_folder(write_draft, files, path)
         else:
-            with replace_folder(files, path, pinned=pins.files) as draft:
+            with replace_rows(files, path, pins.files) as draft:
                 write_draft(draft)
 
 

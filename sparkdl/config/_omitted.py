@@ -9,7 +9,7 @@ from typing import Any
 from sparkdl.codec import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config
-from sparkdl.data.tabular.column_types import Category, drop_default_count
+from sparkdl.data.tabular.column_types import drop_default_count, pins_default_count
 from sparkdl.defaults.omissions import is_omitted, list_omitted
 
 OMITTED = "omitted"
@@ -27,7 +27,7 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
     if "scale" in omitted["data"] and not config.data.spec.standardize:
         omitted["data"]["standardize"] = False
     kinds = config.data.spec.columns.items()
-    omitted[PINNED] = {name: True for name, kind in kinds if isinstance(kind, Category) and kind._pins_default_count}
+    omitted[PINNED] = {name: True for name, kind in kinds if pins_default_count(kind)}
     for name in COMPONENTS:
         given = config.get_user_specified_section(name)
         if name in table and (given is None or isinstance(given, Mapping)):

@@ -25,9 +25,10 @@ def to_stored_form(config: Config) -> dict[str, Any]:
 def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Upgrade a stored `to_dict` result to the current key names, and add the defaults of newer keys.
 
-    Stored values never change. A section that cannot be parsed without the user's code is left unchanged.
+    Stored values change only in that credentials are masked.
+    A section that cannot be parsed without the user's code is left unchanged.
     """
-    table = upgrade_keys(stored, warn=False)
+    table = upgrade_keys(redact(stored), warn=False)
     for name, key in list_config_keys(Config).items():
         with suppress(ConfigError):
             section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))

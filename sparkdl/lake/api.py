@@ -13,6 +13,7 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.choices import names_pretrained_model
+from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
@@ -24,6 +25,7 @@ from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.location import Location
 
 
+@mask_keys_in_errors()
 def retrain(
     config: Config | str | os.PathLike[str],
     as_of: str,

@@ -19,7 +19,7 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config import LakeConfig
 from sparkdl.config.retraining import DataQualityChecksConfig
-from sparkdl.credentials import SQL_MASK, is_masked, redact
+from sparkdl.credentials import SQL_MASK, is_masked, mask_keys_in_errors, redact
 from sparkdl.data.io.copies import map_copied_columns
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.spark.columns import quote_column
@@ -38,6 +38,7 @@ from sparkdl.lake.output.tables import TableOutput, find_table_output
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import select_labeled
+from sparkdl.lake.registry.outputs import record_output
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.base import guard_reads, verify_reads
@@ -47,6 +48,7 @@ from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.storage.filesystems import is_remote, is_within
 from sparkdl.storage.pinning import pin_replaced_files
+from sparkdl.storage.staging import recover
 from sparkdl.tasks.registry import get_task
 
 log = logging.getLogger(__name__)
@@ -127,6 +129,7 @@ class ServedModel:
         return _predict_with_version_column(convert_frame(df, model.data.spec), version, model, self._options)
 
 
+@mask_keys_in_errors()
 def score_partition(
     served: ServedModel,
     as_of: str,
@@ -192,7 +195,9 @@ def score_partition(
         stack.enter_context(report_conflicts(str(out), partial(verify_reads, source)))
         uses_deltalake = table is not None and table.prefers_deltalake()
         if table is None:
-            pins = Pins(pin_replaced_files(locate(spark, str(out)).files, str(out)))
+            files = locate(spark, str(out)).files
+            recover(files, str(out))
+            pins = Pins(pin_replaced_files(files, str(out)))
         else:
             pins = table.pin(prefer_deltalake=uses_deltalake)
         pins = replace(pins, verify_input=partial(verify_reads, source))
@@ -220,6 +225,8 @@ def score_partition(
             require_earlier_predictions(locate(spark, str(out)), scored, [task.result_column], [column], value=value)
         else:
             table.require_earlier_predictions([task.result_column])
+        target = locate(spark, str(out)) if table is None else table.target
+        record_output(served.registry, target if isinstance(target, str) else target.path)
         if keeps_input_rows:  # by which the finished predictions are recognized
             choices = (version, served.int8, served.tolerant, served._options)
             job = ScoringJob(f"{config.path or config.table} {value}", choices)

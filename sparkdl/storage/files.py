@@ -399,17 +399,6 @@ def _raise_unless_missing(error: OSError) -> None:
         raise error
 
 
-@functools.cache
-def warn_unsafe_locks(filesystem_url: str, advice: str) -> None:
-    """Warn, once per file system, that lock files are unreliable there because it lacks atomic create-if-absent."""
-    log.warning(
-        "Conditional writes are not available on %s, so two jobs that start together may both get a lock. %s, or make "
-        "sure that only one job runs at a time.",
-        filesystem_url,
-        advice,
-    )
-
-
 def make_temporary_path(path: str) -> str:
     """Return a unique hidden path in the same folder as `path`, for a temporary file."""
     folder, slash, name = path.rstrip("/").rpartition("/")

@@ -17,7 +17,13 @@ from sparkdl.credentials import redact_text
 from sparkdl.storage import files
 from sparkdl.storage.access import Access, limit_group
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, _open_filesystem, is_remote
-from sparkdl.storage.hadoop_settings import StoreSettings, read_hadoop_configuration, read_store_settings
+from sparkdl.storage.hadoop_settings import (
+    HDFS_CLIENT_SETTINGS,
+    StoreSettings,
+    read_hadoop_configuration,
+    read_store_settings,
+)
+from sparkdl.storage.lock import claim_path
 
 try:
     from py4j.protocol import Py4JJavaError
@@ -32,11 +38,6 @@ EXISTS = re.compile(
     r"^[\w.$]*(AlreadyExists|RemoteFileChanged)|Operation failed: .*\", 412, PUT,|, 409, PUT,.*AlreadyExists"
 )
 S3A_CLASS = "org.apache.hadoop.fs.s3a.S3AFileSystem"
-HDFS_CLIENT_SETTINGS = (
-    r"^(fs\.(defaultFS|viewfs\.mounttable\..*)|hadoop\.(security\.authentication|rpc\.protection)"
-    r"|dfs\.(nameservices|ha\.namenodes\..*|namenode\.rpc-address.*|client\.(failover\..*|use\.datanode\.hostname)"
-    r"|data\.transfer\.protection|replication))$"
-)
 # FileStatus.toString(). Parsing the text of a whole listing takes one py4j call instead of several per file.
 STATUS = re.compile(r"Status\{path=(.*?); isDirectory=false; length=(\d+);.*?; modification_time=(\d+);", re.DOTALL)
 
@@ -195,11 +196,11 @@ class HadoopFiles:
     def create(self, path: str, data: bytes) -> bool:
         with _translate_java_errors(path):
             target = self.to_hadoop_path(path)
-            if self.scheme(path) in S3_SCHEMES and not self.get_filesystem(path).hasPathCapability(target, CONDITIONAL):
-                fix = "Upgrade S3A, run pip install obstore (used with standard S3A settings)"
-                files.warn_unsafe_locks(self.get_filesystem(path).getUri().toString(), fix)
+            is_s3 = self.scheme(path) in S3_SCHEMES
+            is_atomic = not is_s3 or self.get_filesystem(path).hasPathCapability(target, CONDITIONAL)
+            claim = nullcontext() if is_atomic else claim_path(self, path)
             try:
-                with self._open_for_exclusive_creation(path) as system:
+                with claim, self._open_for_exclusive_creation(path) as system:
                     builder = system.createFile(target).overwrite(False).recursive()
                     out = builder.opt(CONDITIONAL, True).build()
                     out.write(bytearray(data))

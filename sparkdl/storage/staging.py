@@ -114,15 +114,19 @@ def list_stagings(files: Files, path: str) -> list[Staging]:
     return [Staging(files, output, folder) for folder, output in found.items()]
 
 
+def create_private_folder(files: Files, folder: str, output: str) -> None:
+    """Create a folder for temporary copies of an output, which only the output's writers may enter."""
+    files.mkdirs(folder)
+    if hasattr(files, "read_access") and hasattr(files, "set_access"):
+        # New files inherit the output's group and default ACL from the folder.
+        files.set_access(folder, files.read_access(output if files.exists(output) else folder).for_staging())
+
+
 @contextmanager
 def _create(staging: Staging) -> Iterator[None]:
     files = staging.files
     try:
-        files.mkdirs(staging.folder)
-        if hasattr(files, "read_access") and hasattr(files, "set_access"):
-            # New files inherit the output's group and default ACL from the staging folder.
-            access = files.read_access(staging.path if files.exists(staging.path) else staging.folder)
-            files.set_access(staging.folder, access.for_staging())
+        create_private_folder(files, staging.folder, staging.path)
         yield
     finally:
         if not staging.has_intent():  # else the undo has failed too, and the next command repeats it

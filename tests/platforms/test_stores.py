@@ -1,10 +1,11 @@
-"""S3 through hadoop-aws against moto, and Azure through obstore and hadoop-azure against Azurite."""
+"""HDFS, S3 through hadoop-aws against moto, and Azure through obstore and hadoop-azure against Azurite."""
 
 import base64
 import hashlib
 import hmac
 import os
 import re
+import signal
 import subprocess
 import urllib.request
 import uuid
@@ -17,11 +18,15 @@ import pytest
 
 import sparkdl
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
+from sparkdl.storage.access import Access
 from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.hadoop_files import HadoopFiles
 from sparkdl.storage.object_store import ObjectStoreFiles
+from tests.support.commands import require_success
+from tests.support.kills import COMMANDS, Store, stop_and_repeat
 from tests.support.s3 import SECRET, run_s3_server
 from tests.support.spark_processes import PLAIN_JVM
+from tests.support.waits import wait_until
 
 ROWS = pa.table({"x": [float(i % 10) for i in range(100)], "y": [int(i % 10 > 4) for i in range(100)]})
 SPEC = sparkdl.DataSpec(["x"], "y")
@@ -36,6 +41,7 @@ def session(tools, tmp_path_factory):
     from pyspark.sql import SparkSession
 
     jars = [jar for jar in (tools / "connectors/lib").glob("*.jar") if not jar.name.startswith(("commons-", "http"))]
+    jars += (tools / "hadoop/lib").glob("hadoop-client-minicluster-*.jar")
     settings = {
         "spark.driver.extraClassPath": os.pathsep.join(map(str, jars)),
         "spark.driver.extraJavaOptions": PLAIN_JVM,
@@ -192,3 +198,62 @@ def test_obstore_reaches_azure_with_the_settings_of_the_environment(azurite, mon
     files.write_bytes(f"{CONTAINER}/draft/a", b"1")
     files.rename(f"{CONTAINER}/draft", f"{CONTAINER}/final")
     assert (files.read_bytes(f"{CONTAINER}/final/a"), files.exists(f"{CONTAINER}/draft")) == (b"1", False)
+
+
+@pytest.fixture(scope="module")
+def hdfs(session, tmp_path_factory):
+    """The URL of a name node and a data node, which run in the session's JVM."""
+    hadoop = session._jvm.org.apache.hadoop
+    hadoop.metrics2.lib.DefaultMetricsSystem.setMiniClusterMode(True)
+    conf = hadoop.hdfs.HdfsConfiguration()
+    conf.set("hadoop.tmp.dir", str(tmp_path_factory.mktemp("hdfs")))
+    conf.set("fs.defaultFS", "hdfs://127.0.0.1:0")
+    for name in ("namenode.http-address", "datanode.address", "datanode.ipc.address", "datanode.http.address"):
+        conf.set(f"dfs.{name}", "127.0.0.1:0")
+    hadoop.hdfs.server.namenode.NameNode.format(conf)
+    name_node = hadoop.hdfs.server.namenode.NameNode(conf)
+    url = f"hdfs://127.0.0.1:{name_node.getNameNodeAddress().getPort()}"
+    conf.set("fs.defaultFS", url)
+    data_node = hadoop.hdfs.server.datanode.DataNode.createDataNode(None, conf)
+    wait_until(data_node.isDatanodeFullyStarted)
+    yield url
+    data_node.shutdown()
+    name_node.stop()
+
+
+STOPS = [
+    ("folder-in-place", signal.SIGKILL, True),
+    ("file-in-place", signal.SIGTERM, False),
+    ("partitions-in-place", signal.SIGTERM, True),
+    ("new-folder", signal.SIGKILL, False),
+]
+
+
+@pytest.mark.parametrize(("name", "number", "has_new_input"), [*STOPS, ("train", signal.SIGKILL, False)])
+def test_stopped_command_on_hdfs(hdfs, tmp_path, name, number, has_new_input):
+    assert stop_and_repeat(COMMANDS[name], Store(f"{hdfs}/{name}/store"), tmp_path, number, has_new_input)
+
+
+@pytest.mark.parametrize(("name", "number", "has_new_input"), STOPS[:3])
+def test_stopped_command_on_s3(s3, tmp_path, monkeypatch, name, number, has_new_input):
+    monkeypatch.setattr(HadoopFiles, "translate_s3a_settings", lambda *_: None)  # obstore does not work in a fork
+    assert stop_and_repeat(COMMANDS[name], Store(f"{s3.url}/store"), tmp_path, number, has_new_input)
+
+
+def test_hdfs_outputs_keep_their_permissions(session, hdfs, tmp_path):
+    files, root = HadoopFiles(session), f"{hdfs}/private"
+    model = sparkdl.fit(ROWS, [sparkdl.nn.Dense(2)], SPEC, epochs=1, workers=1)
+    pq.write_table(ROWS, tmp_path / "rows.parquet")
+    entries = session._jvm.org.apache.hadoop.fs.permission.AclEntry.parseAclSpec("user:auditor:r--", True)
+    access = Access(0o750, files.read_access(hdfs).owner, "analysts", entries)
+    for is_replaced in (False, True):
+        model.save(f"{root}/model", overwrite=True)
+        model.report().save(f"{root}/report.html")
+        for out in ("out", "out.csv"):
+            require_success("predict", f"{root}/model", tmp_path / "rows.parquet", f"{root}/{out}", "--overwrite")
+        for name in ("model", "model/model.json", "report.html", "out", "out.csv"):
+            if is_replaced:
+                kept = files.read_access(f"{root}/{name}")
+                assert (*kept[:3], str(kept.acl.get(0))) == (*access[:3], "user:auditor:r--"), name
+            else:
+                files.set_access(f"{root}/{name}", access)

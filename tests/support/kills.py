@@ -1,32 +1,37 @@
 """Writing commands, and a way to stop them with a signal at each of their renames and deletions.
 
-A stopped command runs in a fork of the test process, so it starts at once and shares that process's Spark session.
+A stopped command usually runs in a fork of the test process, so it starts at once and shares the Spark session.
 """
 
 import functools
 import io
 import itertools
 import os
+import secrets
 import signal
+import subprocess
 import sys
 import threading
 import time
 import warnings
 from collections.abc import Callable
 from typing import NamedTuple
+from unittest import mock
 
 import pandas as pd
 
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.lake import Registry
-from sparkdl.storage import filesystems
 from sparkdl.storage.files import list_paths
 from sparkdl.storage.hadoop_files import HadoopFiles
-from sparkdl.storage.pinning import is_visible
-from tests.support.commands import require_success, run_command
+from sparkdl.storage.outputs import replace_rows
+from sparkdl.storage.pinning import is_visible, pin_replaced_files
+from sparkdl.storage.staging import remove_leftovers
+from tests.support.commands import Result, require_success, run_command
+from tests.support.spark_processes import environment
 
-TIMEOUT_S = 600
+TIMEOUT_S = 300
 NOT_REACHED = 77
 TRAINING = """
 [model]
@@ -67,37 +72,99 @@ class Store:
                 ids += list((pd.read_csv if name.endswith(".csv") else pd.read_parquet)(io.BytesIO(data)).id)
         return sorted(ids)
 
-    def stop_at(self, moment):
-        """In the command's process, call `moment` before each rename and deletion."""
+    def run(self, words):
+        return run_command(*words)
+
+    def run_until_signal(self, words, number, moment):
+        """Run a command in a fork, which gets the signal at its n-th moment. Return whether it got that far."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # of a fork in a process with threads
+            pid = os.fork()
+        if not pid:
+            code = 1
+            try:
+                calls = self._send_signal_at(number, moment)
+                result = self.run(words)
+                os.write(2, result.text.encode())
+                code = 0 if len(calls) >= moment else result.code or NOT_REACHED
+            finally:
+                os._exit(code)
+        deadline = time.monotonic() + TIMEOUT_S
+        while not (status := os.waitpid(pid, os.WNOHANG))[0]:
+            if time.monotonic() > deadline:
+                os.kill(pid, signal.SIGKILL)
+                raise AssertionError(f"the command did not end at moment {moment}")
+            time.sleep(0.005)
+        code = os.waitstatus_to_exitcode(status[1])
+        assert code in (0, -number, NOT_REACHED), (moment, code)
+        return code != NOT_REACHED
+
+    def _send_signal_at(self, number, moment):
+        """Make this process signal itself before its n-th rename or deletion. Return the list that counts them."""
+        calls = []
+
+        def count():
+            if threading.current_thread() is threading.main_thread():
+                calls.append(None)
+                if len(calls) == moment:
+                    os.kill(os.getpid(), number)
 
         def watch(event, arguments):
             if event in ("os.rename", "os.remove", "os.rmdir"):
                 path = os.fsdecode(arguments[0])
-                if path.startswith(self.url) or not os.path.isabs(path):  # rmtree passes relative names
-                    moment()
+                is_in_tree = event != "os.rename" and arguments[1] not in (None, -1)  # rmtree passes relative names
+                if path.startswith(self.url) or (is_in_tree and "://" not in self.url):
+                    count()
 
         def watch_method(method):
-            return lambda *arguments: (moment(), method(*arguments))[1]
+            return lambda *arguments: (count(), method(*arguments))[1]
 
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         sys.addaudithook(watch)
         for name in ("rename", "delete", "write_bytes"):
             setattr(HadoopFiles, name, watch_method(getattr(HadoopFiles, name)))
+        return calls
 
 
 class Bucket(Store):
-    """A folder on an object store, where a rename is a series of copies and deletions."""
+    """A folder that obstore writes, where a rename is a series of copies and deletions.
 
-    def stop_at(self, moment):
-        filesystems._create_bucket_client.cache_clear()  # its connections belong to the parent
-        client = resolve_filesystem(self.url)
+    obstore does not work in a fork, so a command starts in a new process, and the server sends the signal.
+    """
 
-        class Watched:
-            def __getattr__(self, name, store=client._store):
-                if name in ("copy", "delete"):
-                    moment()
-                return getattr(store, name)
+    def __init__(self, server):
+        super().__init__(f"{server.url}/store")
+        self._server = server
 
-        client._store = Watched()
+    def run(self, words):
+        return rewrite_rows(words[1]) if words[0] == "rewrite" else run_command(*words)
+
+    def run_until_signal(self, words, number, moment):
+        calls = []
+
+        def intercept(request):
+            if request["REQUEST_METHOD"] in ("DELETE", "POST") or "HTTP_X_AMZ_COPY_SOURCE" in request:
+                calls.append(None)
+                if len(calls) == moment:
+                    process.send_signal(number)
+
+        program = ("-m", "tests.support.kills") if words[0] == "rewrite" else ("-m", "sparkdl")
+        with mock.patch.object(self._server, "intercept", intercept):
+            process = subprocess.Popen([sys.executable, *program, *words], env=environment())
+            code = process.wait(TIMEOUT_S)
+        assert len(calls) >= moment or code == 0
+        return len(calls) >= moment
+
+
+def rewrite_rows(path):
+    """Do what scoring in place does to a folder, without the Spark connector that a URL needs."""
+    files = resolve_filesystem(path)
+    remove_leftovers(files, path)
+    pinned = pin_replaced_files(files, path)
+    with replace_rows(files, path, pinned) as draft:
+        for name in pinned:
+            files.write_bytes(f"{draft}/part-{secrets.randbelow(10**9)}.parquet", files.read_bytes(f"{path}/{name}"))
+    return Result(0, "")
 
 
 class Command(NamedTuple):
@@ -126,7 +193,7 @@ def load_production(root):
 
 DAYS = ("in/day=1/a.parquet", "in/day=2/b.parquet")
 SCORE = "predict {model} {root}/in {root}/out --overwrite"
-TRAIN = "train {config} --data {root}/in --output {root}/model --overwrite"
+TRAIN = "train {train} --data {root}/in --output {root}/model --overwrite"
 RETRAIN = "retrain {lake} --as-of 2"
 NIGHT = "predict --registry {root}/registry --name m --as-of 2 {root}/out"
 VERSIONS = ("retrain {lake} --as-of 1", RETRAIN)
@@ -143,34 +210,36 @@ COMMANDS = {
         "predict {model} {root}/in {root}/in --overwrite --partition-by day", DAYS, output="in", needs_spark=True
     ),
     "train": Command(TRAIN, before=(TRAIN,), check=lambda root: sparkdl.load(f"{root}/model")),
+    "tune": Command("tune {tune}", check=lambda root: sparkdl.load(f"{root}/model")),
+    "init": Command("init --data {root}/in --label y --output {root}/job.toml --overwrite"),
     "report": Command("report {model} --output {root}/report.html"),
     "evaluate": Command("evaluate {model} {root}/in --json {root}/metrics.json"),
     "registry-partition": IN_LAKE(NIGHT, inputs=DAYS[1:], before=(RETRAIN, NIGHT), output="out"),
     "retrain": IN_LAKE(RETRAIN, before=VERSIONS[:1]),
-    "rollback": IN_LAKE("registry rollback {root}/registry --name m --version 1", before=VERSIONS),
+    "rollback": IN_LAKE("registry rollback {lake} --to 1", before=VERSIONS),
+    "erase": IN_LAKE("erase {lake} --all --yes --accept-worse --accept-left", before=VERSIONS),
     "monitor": IN_LAKE("monitor {lake} --as-of 2", before=(VERSIONS[0], NIGHT)),
 }
 
 
-def stop_and_repeat(name, store, folder, number, has_new_input):
+def stop_and_repeat(command, store, folder, number, has_new_input):
     """Stop a command at each moment with the signal `number`, repeat it, and check that no row is lost or repeated.
 
     `folder` takes local files. Returns the number of moments.
     """
-    command = COMMANDS[name]
     words = _prepare(command, store, folder)
     initial = store.read_all()
     source = os.path.commonpath([name.partition("/")[0] for name in command.inputs])
     ids = store.read_ids(source)
     for moment in itertools.count(1):
         store.reset(initial)
-        if not _run_until_signal(words, store, number, moment):
+        if not store.run_until_signal(words, number, moment):
             return moment - 1
         expected = ids
         if has_new_input and "/" in command.inputs[-1]:
             store.put_rows(f"{os.path.dirname(command.inputs[-1])}/new.parquet", 9)
             expected = ids + list(range(900, 960))
-        result = run_command(*words)
+        result = store.run(words)
         # Scoring in place is refused if the stopped job had already committed its columns.
         is_done = command.output == source and "already exists" in result.text
         assert result.code == 0 or is_done, (moment, result.text)
@@ -185,6 +254,12 @@ def stop_and_repeat(name, store, folder, number, has_new_input):
 def _prepare(command, store, folder):
     data = '[data]\nfeatures = ["x"]\nlabel = "y"\ntask = "regression"\nkey = ["id"]\n'
     (folder / "train.toml").write_text(data + TRAINING + 'backend = "threads"\n')
+    (folder / "tune.toml").write_text(
+        f'{data}valid_fraction = 0.3\ntrain = "{store.url}/in"\n{TRAINING}'
+        f'backend = "threads"\n[output]\nmodel = "{store.url}/model"\n'
+        f'overwrite = true\n[tune]\nsampler = "grid"\nfolder = "{store.url}/search"\n'
+        '[tune.space]\n"optimizer.lr" = [0.1, 0.2]\n'
+    )
     (folder / "lake.toml").write_text(
         f'{data}{TRAINING}[lake]\npath = "{store.url}/in"\npartition = "day"\ntype = "int"\n'
         f'[registry]\npath = "{store.url}/registry"\nname = "m"\n[monitor]\npath = "{store.url}/out"\n'
@@ -192,12 +267,7 @@ def _prepare(command, store, folder):
     rows = pd.DataFrame({"x": range(20), "y": [0.5, 1.5] * 10})
     spec = sparkdl.DataSpec(["x"], "y", task="regression")
     sparkdl.fit(rows, [sparkdl.nn.Dense(1)], spec, epochs=1, workers=1).save(folder / "model")
-    paths = {
-        "root": store.url,
-        "model": folder / "model",
-        "config": folder / "train.toml",
-        "lake": folder / "lake.toml",
-    }
+    paths = {"root": store.url, "model": folder / "model"} | {path.stem: path for path in folder.glob("*.toml")}
     for number, name in enumerate(command.inputs):
         if "." in name:
             store.put_rows(name, number)
@@ -208,34 +278,5 @@ def _prepare(command, store, folder):
     return command.line.format(**paths).split()
 
 
-def _run_until_signal(words, store, number, moment):
-    """Run a command in a fork, which gets the signal at its n-th moment. Return whether it got that far."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of a fork in a process with threads
-        pid = os.fork()
-    if not pid:
-        calls = []
-
-        def count():
-            if threading.current_thread() is threading.main_thread():
-                calls.append(None)
-                if len(calls) == moment:
-                    os.kill(os.getpid(), number)
-
-        code = 1
-        try:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            store.stop_at(count)
-            is_success = run_command(*words).code == 0
-            code = 0 if len(calls) >= moment else NOT_REACHED if is_success else 1
-        finally:
-            os._exit(code)
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (status := os.waitpid(pid, os.WNOHANG))[0]:
-        if time.monotonic() > deadline:
-            os.kill(pid, signal.SIGKILL)
-            raise AssertionError(f"the command did not end at moment {moment}")
-        time.sleep(0.005)
-    code = os.waitstatus_to_exitcode(status[1])
-    assert code in (0, -number, NOT_REACHED), (moment, code)
-    return code != NOT_REACHED
+if __name__ == "__main__":
+    rewrite_rows(sys.argv[2])

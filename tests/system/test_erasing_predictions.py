@@ -57,6 +57,7 @@ def search(job, spark, *texts):
 
 def test_the_lost_rows_leave_the_predictions_without_a_mask(job, spark):
     job.score()
+    job.config.write_text(job.config.read_text().replace('path = "scored"', 'path = "elsewhere"'))
     for file in job.folder.glob("scored/*/*.parquet"):
         file.chmod(0o640)
     job.lake.delete()

@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl.config import LakeConfig
 from sparkdl.data.spark.files import read_files as read_data
-from sparkdl.data.spark.tables import resolve_for_deltalake
+from sparkdl.data.tables.session_settings import resolve_for_deltalake
 from sparkdl.errors import ConfigError
 from sparkdl.lake.sources import open_source
 from tests.support.commands import read_files, require_success, run_command

@@ -19,7 +19,7 @@ from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.selection import describe_network
 from sparkdl.dashboard.board import board
-from sparkdl.dashboard.cell import CellDisplay, can_update_cell
+from sparkdl.dashboard.cell import CellDisplay, can_update_cell, show_temporarily
 from sparkdl.dashboard.collector import Collector
 from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
@@ -131,9 +131,12 @@ class FitProgressDisplay:
         line = partial(self._open_dashboard, host, port)
         if self._cell is not None:
             self._cell.dashboard = line()
-        elif self._setting is not True:
-            line = partial(str, line())  # a configured address opens even if progress is quiet
-        self._add_header(line)
+        elif self._setting is True and (self._progress.quiet or not in_notebook()):
+            self._add_header(line)
+        elif in_notebook():
+            self._stack.enter_context(show_temporarily(line()))
+        elif text := line():  # a configured address opens even if progress is quiet, and visitors need its token
+            (Progress() if self._progress.quiet else self._progress).write_notice(text)
 
     def _add_header(self, line: Callable[[], str]) -> None:
         """Queue a line to precede the next progress output, so that a short fit writes nothing to a log file."""
@@ -152,8 +155,7 @@ class FitProgressDisplay:
         """
         board.add(self.collector)
         url, new = board.serve(host, port)
-        show_url = new or (in_notebook() and threading.current_thread() is threading.main_thread())
-        return f"dashboard: {url}" if url and show_url else ""
+        return f"dashboard: {url}" if url and (new or in_notebook()) else ""
 
 
 def format_labels(info: DataInfo) -> str:

@@ -180,7 +180,9 @@ def _serve(
         load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid, args.features))
         models = follow(load, hold_s=0)
     else:
+        from sparkdl.api.filesystem import identify
         from sparkdl.lake import Registry, ServedModel
+        from sparkdl.lake.registry.outputs import record_output
 
         served = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
 
@@ -195,6 +197,8 @@ def _serve(
         settings = served.registry.version(models.current.version).about.get("config", {})
     if args.log is not None:
         request_log = _open_request_log(args, settings, board)
+        if args.registry is not None:
+            record_output(served.registry, identify(args.log).path)
     run_server(
         listener,
         models,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import posixpath
 import re
 import zlib
@@ -29,30 +28,16 @@ from sparkdl.data.tables.iceberg_metadata import find_metadata_file, is_hadoop_t
 from sparkdl.data.tables.opening import open_table, to_plain_type
 from sparkdl.data.tables.options import Revision
 from sparkdl.data.tables.scans import LakeFile, Scan, Scannable, TableSource
+from sparkdl.data.tables.session_settings import add_pyiceberg_settings, resolve_for_deltalake
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
-from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_default_parallelism, use_driver_python
 from sparkdl.spark_settings import change_setting, read_setting
-from sparkdl.storage.filesystems import OBJECT_SCHEMES
-from sparkdl.storage.hadoop_files import HadoopFiles
-from sparkdl.storage.hadoop_settings import WRITE_OPTIONS, read_store_settings
 from sparkdl.versions import from_arrow_type, to_arrow_schema
 
 log = logging.getLogger(__name__)
 
 DELTA_SESSION_KEYS = ("spark.sql.extensions", "spark.sql.catalog.spark_catalog", "spark.sql.sources.default")
-USE_CONNECTOR = "Add the table format's Spark connector to the session, give the equivalent as storage options"
-PYICEBERG_NAMES = {
-    "aws_access_key_id": "s3.access-key-id",
-    "aws_secret_access_key": "s3.secret-access-key",
-    "aws_session_token": "s3.session-token",
-    "aws_endpoint_url": "s3.endpoint",
-    "aws_region": "s3.region",
-    "aws_skip_signature": "s3.anonymous",
-    "account_key": "adls.account-key",
-    "sas_key": "adls.sas-token",
-}
 
 
 def has_connector(spark: SparkSession, table_format: str) -> bool:
@@ -195,47 +180,10 @@ def add_session_settings(spark: SparkSession, source: TableSource) -> TableSourc
     if source.path is None or source.format not in table_options.LIBRARY_OPTIONS:
         return source
     if source.format == "iceberg":
-        return replace(source, hadoop=_translate_for_pyiceberg(spark, source.path, source.options))
+        _, settings = table_options.split_revision(source.format, source.options)
+        return replace(source, hadoop=add_pyiceberg_settings(source.path, settings, spark))
     path, hadoop = resolve_for_deltalake(spark, source.path, source.options)
     return replace(source, path=path, hadoop=hadoop)
-
-
-def resolve_for_deltalake(
-    spark: SparkSession | None, path: str, options: Collection[str] = (), *, writes: bool = False
-) -> tuple[str, dict[str, str]]:
-    """Return the URL and the settings with which deltalake reaches a path as the session does.
-
-    The user's storage `options` take precedence over the session's settings.
-
-    Raises:
-        ConfigError: If deltalake cannot apply a setting of the session.
-    """
-    if spark is None or is_connect_session(spark):
-        return path, {}
-    if path.startswith(("hdfs:", "viewfs:")):
-        hadoop = HadoopFiles(spark)
-        return hadoop.to_token_url(path), hadoop.get_hdfs_client_settings()
-    if path.partition("://")[0] not in OBJECT_SCHEMES:
-        return path, {}
-    store = read_store_settings(spark, path, options)
-    store.refuse(store.unsupported + (store.unwritable if writes else []), "deltalake", USE_CONNECTOR)
-    settings = store.options
-    if endpoint := settings.get("aws_endpoint_url"):  # the variable of this name would take precedence
-        settings["aws_endpoint_url_s3"] = endpoint
-    is_plain = (endpoint or settings.get("endpoint", "")).startswith("http:")
-    if is_plain and not any(name.lower().endswith("allow_http") for name in (*options, *os.environ)):
-        settings["allow_http"] = "true"
-    return path, settings
-
-
-def _translate_for_pyiceberg(spark: SparkSession, path: str, options: Collection[str]) -> dict[str, str]:
-    """Return the session's settings for reading an object store, by their names in pyiceberg."""
-    if is_connect_session(spark) or path.partition("://")[0] not in OBJECT_SCHEMES:
-        return {}
-    store = read_store_settings(spark, path, options)
-    lost = [name for option, name in store.sources.items() if option not in (*PYICEBERG_NAMES, *WRITE_OPTIONS)]
-    store.refuse(store.unsupported + lost, "pyiceberg", USE_CONNECTOR)
-    return {PYICEBERG_NAMES[option]: value for option, value in store.options.items() if option in PYICEBERG_NAMES}
 
 
 def scan_files(

@@ -19,6 +19,7 @@ from sparkdl.errors import DataError
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import S3_SCHEMES, open_filesystem
 from sparkdl.storage.location import Location, TableRoot
+from sparkdl.storage.staging import recover
 
 log = logging.getLogger(__name__)
 
@@ -79,6 +80,7 @@ def find_table_source(location: Location, file_format: str | None, options: Mapp
     Raises:
         DataError: If the path is inside a table, or is a table of another format than `file_format`.
     """
+    recover(location.files, location.path)  # every reader of files comes through here
     if file_format in (None, "iceberg") and is_metadata_file(location.path):
         return TableSource("iceberg", location.path, options=options)
     is_text = detect_format([location.path], file_format) in TEXT_FORMATS  # no table stores its rows as text

@@ -19,6 +19,7 @@ from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.tabular.kinds.times import TIME_PARTS, Time
+from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import ConfigError, DataError, reraise_as
 
 __all__ = [
@@ -60,6 +61,11 @@ KINDS: dict[str, type[Kind]] = {
 }
 
 
+def pins_default_count(kind: Kind) -> bool:
+    """Return whether the user has set a kind's `min_count` to its default value, which a stored form must record."""
+    return isinstance(kind, Category) and apply_default(kind.min_count, 0) == type(kind).min_count
+
+
 def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
@@ -72,7 +78,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     for key in ("prompt", "padding"):
         if values.get(key, "") is None:
             del values[key]
-    if isinstance(kind, Category) and kind._pins_default_count:
+    if pins_default_count(kind):
         values["has_min_count"] = True
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 

@@ -14,7 +14,7 @@ from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.vocabulary import LONG_BYTES
-from sparkdl.defaults.omissions import is_omitted
+from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import DataError
 
 MAX_TRACKED = 1 << 19  # values per column; pruning never leaves fewer
@@ -40,7 +40,7 @@ class VocabularyGuard:
     def __init__(self, packing: RowStorageSpec) -> None:
         default = max(packing.spec.min_category_count, packing.spec.min_stored_rows)
         self._min_counts = {
-            column.name: default if is_omitted(kind.min_count) else kind.min_count
+            column.name: apply_default(kind.min_count, default)
             for column in (packing.features.table if packing.learns_vocabularies else ())
             if isinstance(kind := column.kind, Category) and not kind.hash and not kind.size
         }

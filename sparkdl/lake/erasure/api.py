@@ -15,6 +15,7 @@ from functools import partial
 from pyspark.sql import SparkSession
 
 from sparkdl.config import Config
+from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.api import (
     load_retraining_config,
@@ -45,6 +46,7 @@ class IncompleteErasureError(DataError):
     erasure: Erasure
 
 
+@mask_keys_in_errors()
 def erase(
     config: Config | str | os.PathLike[str],
     *,

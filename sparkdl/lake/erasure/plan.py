@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import sparkdl
 from sparkdl.config import Config
+from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.erasure.quotes import remove_messages
 from sparkdl.lake.erasure.replacement import Replacement, plan_replacement
@@ -99,6 +100,7 @@ class Erasure:
         return "\n".join([*lines, *self.left])
 
 
+@mask_keys_in_errors()
 def plan_erasure(
     config: Config,
     registry: Registry,

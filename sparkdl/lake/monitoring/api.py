@@ -12,7 +12,7 @@ from sparkdl.api import load as load_model
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.retraining import MonitorConfig
-from sparkdl.credentials import redact
+from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.api import parse_partition_argument
@@ -31,6 +31,7 @@ from sparkdl.spark.waits import watch_jobs
 from sparkdl.tasks.registry import get_task
 
 
+@mask_keys_in_errors()
 def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: SparkSession | None = None) -> MonitorResult:
     """Check stored predictions for drift and for a worse metric, and that scoring and retraining keep up.
 

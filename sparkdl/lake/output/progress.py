@@ -20,6 +20,7 @@ from sparkdl.nn.codec import encode
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.pinning import build_conflict
+from sparkdl.storage.staging import create_private_folder
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ class ScoringJob:
         if set(list_folder(files, root)) - {version}:
             log.warning("The model or the options differ from those of the stopped job, so all rows are scored again")
             files.delete(root)
+        create_private_folder(files, root, output)
         return Progress(files, posixpath.join(root, version))
 
 

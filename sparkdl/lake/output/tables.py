@@ -25,6 +25,7 @@ from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.location import find_catalog_table, is_in_catalog_namespace, locate, to_url
 from sparkdl.data.tables import options as table_options
 from sparkdl.data.tables.iceberg_metadata import is_hadoop_table
+from sparkdl.data.tables.session_settings import resolve_for_deltalake
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.output.connector import CONFLICT, pin_table, require_pinned_rows, write_delta_path, write_named_table
 from sparkdl.lake.output.delta import DeltaWriter, find_unwritable_features, is_removable
@@ -347,7 +348,7 @@ def create_delta_writer(location: Location, options: Mapping[str, Any]) -> Delta
     unknown = table_options.find_unknown_options(options, DELTALAKE_OPTIONS)
     subject = f"deltalake, which writes {location},"
     options = table_options.drop_unknown_table_options(options, unknown, subject, advice, writing=True)
-    uri, settings = spark_tables.resolve_for_deltalake(get_active_session(), location.path, options, writes=True)
+    uri, settings = resolve_for_deltalake(get_active_session(), location.path, options, writes=True)
     settings |= options
     codec = settings.pop("compression", "snappy").lower()
     return DeltaWriter(uri, settings, "none" if codec == "uncompressed" else codec)

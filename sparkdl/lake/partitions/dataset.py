@@ -213,7 +213,9 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             kinds = kinds._replace(numbers=numbers, categories=categories, others=(*others, *ids))
         checks = self._config.checks
         profile = self._profile_rows(rows.fresh, kinds, contents)
-        report = run_data_quality_checks(profile, window.fresh, spec.label, checks, reference_statistics)
+        report = run_data_quality_checks(
+            profile, window.fresh, spec.label, checks, reference_statistics, spec.min_stored_rows
+        )
         # The other holdout partitions were checked as training partitions, in this run or an earlier one.
         unchecked = [value for value in window.holdout if value not in window.known]
         if not unchecked:

@@ -17,6 +17,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
 from sparkdl.config.retraining import PromotionRulesConfig
+from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
 from sparkdl.lake.formatting import format_number
@@ -307,7 +308,11 @@ def collect_evidence(
         metric,
         score,
         older=compare(rest[0].buckets.sum(axis=1)) if rest else None,
-        slices={f"{name} = {value}": part for (name, value), part in parts.items() if name != PARTITION},
+        slices={
+            f"{name} = {value}": part
+            for (name, value), part in parts.items()
+            if name != PARTITION and part.rows >= MIN_STORED_ROWS
+        },
         unknown=scores.unknown,
         partitions={value: part for (name, value), part in parts.items() if name == PARTITION},
         baseline=compute_metric(models, totals[-1]) if len(totals) > models else None,

@@ -14,6 +14,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import RegistryConfig
+from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConflictError, DataError
 from sparkdl.lake.api import list_partition_range, retrain, use_registered_base
 from sparkdl.lake.registry.store import Registry
@@ -24,6 +25,7 @@ from sparkdl.lake.run.policy import choose_policy
 log = logging.getLogger(__name__)
 
 
+@mask_keys_in_errors()
 def replay(
     config: Config | str | os.PathLike[str], first: str, last: str, *, spark: SparkSession | None = None
 ) -> ReplayResult:

@@ -22,7 +22,7 @@ from sparkdl.lake.report._health import VERDICTS, HealthCheck, estimate_age_limi
 from sparkdl.lake.report._monitoring import render_monitoring
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
-from sparkdl.storage.outputs import require_replaceable_file, write_file
+from sparkdl.storage.outputs import write_file
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
 PAGE = "index.html"
@@ -131,12 +131,11 @@ def write_retraining_report(registry: RegistryReader, *, update_caches: bool = T
         location=str(redact(registry.root)),
     )
     try:
-        require_replaceable_file(registry.files, path, _is_page)
+        write_file(registry.files, path, text.encode(), _is_page)
     except ConfigError:
         raise ConfigError(
             f"{redact(path)} is kept, because it is not sparkdl's page. Move it to get the report."
         ) from None
-    write_file(registry.files, path, text.encode(), _is_page)
     return path
 
 

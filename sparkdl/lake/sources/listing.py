@@ -22,6 +22,7 @@ from sparkdl.storage.hadoop_files import HadoopFiles
 from sparkdl.storage.location import TABLE_LOGS, TableRoot, find_nested_table
 from sparkdl.storage.markers import is_hidden
 from sparkdl.storage.pinning import build_conflict, pin_files, require_unchanged, tag_local_file
+from sparkdl.storage.staging import recover
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +45,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
         ConflictError: If a file or a subfolder is deleted during the listing.
     """
     location = locate(spark, path)
+    recover(location.files, location.path)
     if location.table is not None and (location.is_table or format in BINARY_FORMATS):
         raise _build_table_error(path, location.table)
     try:

@@ -16,6 +16,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
+from sparkdl.credentials import redact
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.snapshots import cache_rows
@@ -190,6 +191,7 @@ class QuerySource:
     def _run_query(self, manifest: Manifest) -> DataFrame:
         lake = self._lake
         sql = self._lake.sql
+        redact(sql, "lake.sql")  # registers the keys, so that errors and logs mask them
         assert manifest.until is not None
         bounds = {"start": manifest.since or FIRST[lake.type], "end": manifest.until}
         try:

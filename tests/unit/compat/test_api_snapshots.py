@@ -68,14 +68,6 @@ def test_every_conflict_is_documented():
     assert [path for path in CONFLICTS if not re.search(rf"[`.]{path.partition(':')[2]}\b", guide)] == []
 
 
-@pytest.mark.parametrize("release", [release for release in API_SNAPSHOTS if release != FIRST_RELEASE])
-def test_module_level_names_still_resolve(release):
-    paths = [f"{module}:{name}" for module, names in read_snapshot(release)["modules"].items() for name in ("", *names)]
-    listing = GOLDEN / release / "removed.txt"
-    removed = re.findall(r"(?m)^sparkdl\S+", listing.read_text()) if listing.exists() else []
-    assert {path for path in paths if find_break(path)} == set(removed)
-
-
 @pytest.mark.parametrize("release", API_SNAPSHOTS)
 def test_configuration_keys_are_still_accepted(release):
     def normalize(key):

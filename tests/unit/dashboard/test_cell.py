@@ -65,6 +65,16 @@ def record_losses(losses, steps_per_epoch):
     return collector.to_json()
 
 
+@pytest.mark.parametrize("callbacks", [(), (sparkdl.Progress(),)], ids=["card", "lines"])
+def test_a_saved_notebook_keeps_no_token(outputs, monkeypatch, capsys, callbacks):
+    monkeypatch.setattr(cell, "MIN_PAUSE_S", 0.05)
+    monkeypatch.setattr("sparkdl.dashboard.board.board.serve", lambda *_: ("http://127.0.0.1:1/?token=made-up", True))
+    shown = AtEpochEnd(lambda: wait_until(lambda: any("made-up" in str(each.data) for each in outputs())))
+    sparkdl.fit(ROWS, "mlp", label=LABEL, epochs=1, workers=1, callbacks=[*callbacks, shown])
+    saved = {each.transient["display_id"]: each.data for each in outputs()}
+    assert "made-up" not in f"{saved} {capsys.readouterr()}"
+
+
 def test_one_display_is_updated_until_it_has_the_verdict(outputs, monkeypatch, capsys):
     monkeypatch.setattr(cell, "MIN_PAUSE_S", 0.05)
     fit(callbacks=AtEpochEnd(lambda: wait_until(lambda: "<polyline" in outputs()[-1].data["text/html"])))

@@ -107,8 +107,9 @@ def test_a_log_file_gets_the_address_with_its_first_line(board: DashboardRegistr
     assert fetch_record(out)["status"] == "done"
 
 
-def test_configured_address_opens_even_when_quiet(board: DashboardRegistry) -> None:
+def test_configured_address_opens_even_when_quiet(board: DashboardRegistry, capsys: pytest.CaptureFixture[str]) -> None:
     fit(Progress(io.StringIO(), quiet=True), dashboard="127.0.0.1:0")
+    assert fetch_record(io.StringIO(capsys.readouterr().err))["status"] == "done"
     assert board.is_serving
 
 

@@ -25,7 +25,7 @@ from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.data.text.words import split_sentences
-from sparkdl.defaults.omissions import is_omitted
+from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import DataError
 from sparkdl.fields import COUNT, NATURAL, OverridableDefaultInt
 from sparkdl.inputs import Input
@@ -67,11 +67,6 @@ class Category(Kind):
     @property
     def has_vocabulary(self) -> bool:
         return not self.hash
-
-    @property
-    def _pins_default_count(self) -> bool:
-        """Whether the user has set `min_count` to its default value, which a stored form must record."""
-        return self.min_count == type(self).min_count and not is_omitted(self.min_count)
 
     def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
         column = super().resolve_column(name, arrow_type)
@@ -133,10 +128,9 @@ class Category(Kind):
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         if stats.counts is None:
             return CategoryFeatureEncoder(column, None)
-        min_count = self.min_count
-        if is_omitted(min_count) or column.origin:
-            has_many = (min_count, self.size) == (1, 0) and len(stats.counts) > MANY_VALUES
-            min_count = max(stats.min_category_count if has_many else min_count, stats.min_stored_rows)
+        has_many = (self.min_count, self.size) == (1, 0) and len(stats.counts) > MANY_VALUES
+        default = max(stats.min_category_count if has_many else self.min_count, stats.min_stored_rows)
+        min_count = default if column.origin else apply_default(self.min_count, default)
         vocabulary = Vocabulary.fit(stats.counts, min_count, self.size, stats.initial_vocabulary)
         return CategoryFeatureEncoder(column, vocabulary)
 

@@ -164,7 +164,9 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
 )
 def test_all_rows_decide_the_kind_of_a_string_column(strings, kind, warning, caplog):
     assert type(read_encoder({"c": strings}).column_kinds["c"]) is kind
-    has_rare_word = "as missing" in warning and strings.count(strings[-1]) < 3  # the model does not store it, so reading it warns too
+    has_rare_word = (
+        "as missing" in warning and strings.count(strings[-1]) < 3
+    )  # the model does not store it, so reading it warns too
     assert len(caplog.messages) == bool(warning) + has_rare_word
     assert re.search(warning, caplog.text)
 
