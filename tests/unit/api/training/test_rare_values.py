@@ -66,7 +66,6 @@ def draw_visits(seed, rows=600):
         ({"columns": {"shop": Category(min_count=1)}}, {"thrice", "twice", "once"}),
         ({"columns": {"shop": {"kind": "category", "min_count": 1}}}, {"thrice", "twice", "once"}),
     ],
-    ids=str,
 )
 def test_a_category_needs_three_rows_unless_the_user_says_otherwise(spec, expected, tmp_path):
     assert list_rare_values(fit(make_rows(shop=SHOPS), spec=spec)) == expected
