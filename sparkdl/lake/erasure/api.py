@@ -31,7 +31,7 @@ from sparkdl.lake.erasure.replacement import Replacement, replace_production
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.registry.mlflow import delete_mirrored_versions, sync_champion_alias
 from sparkdl.lake.registry.store import Registry
-from sparkdl.lake.run.runner import maintain_registry
+from sparkdl.lake.run.maintenance import maintain_registry
 from sparkdl.lake.run.selection import RetrainingDataSource
 from sparkdl.lake.sources.base import guard_reads
 

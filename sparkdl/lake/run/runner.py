@@ -17,7 +17,7 @@ import pyspark
 import sparkdl
 from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel
-from sparkdl.config import Config, RegistryConfig, to_dict
+from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import Cancelled, ConfigError, ConflictError, DataError, ModelFormatError, TrainingError
@@ -28,18 +28,16 @@ from sparkdl.lake.promotion.baseline import describe_baseline
 from sparkdl.lake.promotion.gate import PromotionVerdict, can_compare, check_safety, evaluate_candidate
 from sparkdl.lake.promotion.new_classes import list_new_classes, measure_recalls, read_recalls
 from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
-from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.reader import MANIFEST
 from sparkdl.lake.registry.run_records import (
     NOTICE_KEYS,
     RunRecord,
     find_run_records_for_cutoff,
-    prune_run_records,
     save_run_record,
 )
 from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.store import Registry, Version, format_current_utc_time
-from sparkdl.lake.report.page import write_retraining_report
+from sparkdl.lake.run.maintenance import maintain_registry
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import choose_policy
 from sparkdl.lake.run.retained import RetainedRows, compare_with_lake, describe_retained_rows
@@ -460,20 +458,3 @@ class RetrainRun:
 
     def _read_manifest(self, version: Version | None) -> Manifest | None:
         return None if version is None else self.registry.read_manifest(version)
-
-
-def maintain_registry(settings: RegistryConfig, registry: Registry, *, prunes: bool = True) -> None:
-    """Prune old versions and run records, rebuild the HTML report and sync MLflow. Failures are only logged."""
-    actions: dict[str, Callable[[], object]] = {}
-    if prunes:
-        actions["prune old versions"] = partial(registry.prune_versions, settings.keep)
-    if prunes and settings.keep_runs is not None:
-        actions["prune old run records"] = partial(prune_run_records, registry, settings.keep_runs)
-    actions["write the HTML report"] = partial(write_retraining_report, registry)
-    if settings.mlflow:
-        actions["update MLflow"] = partial(sync_champion_alias, registry, settings.mlflow)
-    for what, action in actions.items():
-        try:
-            action()
-        except Exception as e:
-            log.warning("Could not %s: %s", what, redact_text(str(e)))

@@ -1,0 +1,33 @@
+"""The upkeep of a registry after a run: pruning, its page, and its mirror in MLflow."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from sparkdl.config import RegistryConfig
+from sparkdl.credentials import redact_text
+from sparkdl.lake.registry.mlflow import sync_champion_alias
+from sparkdl.lake.registry.run_records import prune_run_records
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.report.page import write_retraining_report
+
+log = logging.getLogger(__name__)
+
+
+def maintain_registry(settings: RegistryConfig, registry: Registry, *, prunes: bool = True) -> None:
+    """Prune old versions and run records, rebuild the HTML report and sync MLflow. Failures are only logged."""
+    actions: dict[str, Callable[[], object]] = {}
+    if prunes:
+        actions["prune old versions"] = partial(registry.prune_versions, settings.keep)
+    if prunes and settings.keep_runs is not None:
+        actions["prune old run records"] = partial(prune_run_records, registry, settings.keep_runs)
+    actions["write the HTML report"] = partial(write_retraining_report, registry)
+    if settings.mlflow:
+        actions["update MLflow"] = partial(sync_champion_alias, registry, settings.mlflow)
+    for what, action in actions.items():
+        try:
+            action()
+        except Exception as e:
+            log.warning("Could not %s: %s", what, redact_text(str(e)))
