@@ -40,7 +40,8 @@ def test_markers_and_text_options_do_not_stop_predict(predict, tmp_path):
         for folder in ("in", "out"):
             (tmp_path / folder / name).write_text(text)
     require_success(*predict, "--option", "header=true")
-    assert pq.read_table(tmp_path / "out").num_rows == 48
+    assert pq.read_table(list((tmp_path / "out").glob("part-*"))).num_rows == 48
+    assert {name: (tmp_path / "out" / name).read_text() for name in markers} == markers
 
 
 @pytest.mark.parametrize(("name", "size"), [("_notes.txt", 9), ("DONE", 9), ("_DONE", 5000), ("sales.csv", 0)])
@@ -90,7 +91,8 @@ def test_system_files_do_not_stop_an_overwrite(predict, tmp_path):
             (tmp_path / folder / name).write_bytes(bytes(5000))
     require_success(*predict)
     sparkdl.load(MODEL).save(tmp_path / "model", overwrite=True)
-    assert pq.read_table(tmp_path / "out").num_rows == 48
+    assert pq.read_table(list((tmp_path / "out").glob("part-*"))).num_rows == 48
+    assert len(list(tmp_path.glob("*/Thumbs.db"))) == 3
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.NDJSON"])

@@ -30,7 +30,7 @@ from tests.support.callbacks import Does
 
 pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
-SPEC = DataSpec(("shop", "day", "x"), "y")
+SPEC = DataSpec(("shop", "day", "x"), "y", min_category_count=1)
 VALUES = 900
 NET = {"name": "dcn_v2", "crosses": 1, "hidden": [8]}
 
