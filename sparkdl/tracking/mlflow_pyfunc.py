@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import functools
+import math
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -27,7 +28,7 @@ from sparkdl.data.io.arrow import VECTOR_FIELDS
 from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.data.io.in_memory import add_struct_fields
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks.registry import get_task
 
 if TYPE_CHECKING:
@@ -83,19 +84,25 @@ class MlflowModel:
         zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
-        is_in_udf = zone is not None and _is_called_by_spark_udf()
+        udf_type = None if zone is None else _find_udf_result_type()
+        is_in_udf = udf_type is not None
         is_tagging_udf = is_in_udf and model.data.spec.has_steps and not params.get("probability")
         if params.get("named") or is_tagging_udf:
             scorer = Scorer(model.model, model.params, model.data)
             named = predict_named_outputs(scorer, self._read_request(rows)).to_pandas()
             if is_tagging_udf:  # MLflow rejects a null list of structs
                 named["spans"] = [() if spans is None else spans for spans in named.get("spans", [None] * len(named))]
+            _require_room(udf_type, named)
             return named if index is None else named.set_axis(index)  # so that pandas joins it to the right rows
         if not model.classes or params.get("probability"):
-            return model.predict(rows)
+            predictions = model.predict(rows)
+            _require_room(udf_type, predictions)
+            return predictions
         labels = model.predict_labels(rows)
         if is_in_udf and labels.dtype == object and _choose_label_type(model) == "double":
             return labels.astype(np.float64)  # spark_udf rejects object arrays for numbers, and turns NaN into null
+        if labels.dtype == object and udf_type == _choose_label_type(model):
+            return _protect_nulls(labels)
         return labels
 
     def _read_request(self, rows: Any) -> Iterator[pa.RecordBatch]:
@@ -103,11 +110,30 @@ class MlflowModel:
         return reject_image_paths(read_rows(rows, info), info, self._path_columns)
 
 
-def _is_called_by_spark_udf() -> bool:
-    """Return whether `mlflow.pyfunc.spark_udf` is on the call stack. MLflow gives a model no other sign of that."""
-    frames = (frame for frame, _ in traceback.walk_stack(None))
-    callers = {(frame.f_globals.get("__name__"), frame.f_code.co_name) for frame in frames}
-    return ("mlflow.pyfunc", "udf") in callers
+def _find_udf_result_type() -> str | None:
+    """Name the result type of the `spark_udf` on the call stack, if any. MLflow gives a model no other sign of it."""
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_globals.get("__name__") == "mlflow.pyfunc" and "result_type" in frame.f_locals:
+            return str(frame.f_locals["result_type"].typeName())
+    return None
+
+
+def _require_room(udf_type: str | None, outputs: Array | pd.DataFrame) -> None:
+    """Raise ConfigError if `spark_udf` would keep only the first of a row's outputs."""
+    if udf_type not in (None, "array", "struct") and math.prod(outputs.shape[1:]) > 1:
+        fix = '"array<double>"' if isinstance(outputs, np.ndarray) else f"a struct of {', '.join(outputs.columns)}"
+        raise ConfigError(
+            f"The result type of spark_udf must hold all {math.prod(outputs.shape[1:])} outputs of a row; got "
+            f"{udf_type}. Pass result_type={fix}."
+        )
+
+
+def _protect_nulls(labels: Array) -> pd.DataFrame:
+    """Wrap labels of the UDF's type in a frame that ignores MLflow's casts, which turn None into text or fail."""
+    import pandas as pd
+
+    casts = dict.fromkeys(("map", "applymap", "select_dtypes", "astype"), lambda self, *_, **__: self)
+    return type("Labels", (pd.DataFrame,), casts)({"prediction": labels}, dtype=object)
 
 
 def build_signature(model: TrainedModel) -> Any:

@@ -182,3 +182,16 @@ def test_requests_supply_the_fields_of_structs(spark, tmp_path: Path) -> None:
     df = spark.createDataFrame(records, "order struct<amount double, kind string>, age long").coalesce(1)
     predict = mlflow.pyfunc.spark_udf(spark, path, env_manager="local")
     assert np.ravel(df.select(predict(F.struct("*"))).collect()) == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize("classes", [("no", "yes"), (False, True)], ids=["text", "boolean"])
+def test_spark_udf_keeps_nulls_and_never_drops_a_probability(spark, tmp_path: Path, classes: tuple[Any, Any]) -> None:
+    rows = pd.DataFrame({"x": [[-1.0, 0.0], [1.0, 0.0]] * 4, "y": classes * 4})
+    model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec("x", "y"), training={"epochs": 1}, workers=1)
+    path = str(package_model(model.with_invalid_rows_allowed(), tmp_path))
+    df = spark.createDataFrame([([-1.0, 0.0],), ([1.0],)], "x array<double>").coalesce(1)
+    label = mlflow.pyfunc.spark_udf(spark, path, env_manager="local")
+    assert [row[0] for row in df.select(label("x")).collect()] == [model.predict_labels(rows[:1])[0], None]
+    probability = mlflow.pyfunc.spark_udf(spark, path, env_manager="local", params={"probability": True})
+    with pytest.raises(Exception, match='result_type="array<double>"'):
+        df.select(probability("x")).collect()
