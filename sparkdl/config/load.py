@@ -166,6 +166,8 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     if isinstance(name, str) and (name not in TASKS or name in REPLACEABLE_TASKS):
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
+    if "lake" in table and isinstance(data, Mapping) and data.get("valid") == "":  # the blank that `to_toml` leaves
+        table = {**table, "data": {key: value for key, value in data.items() if key != "valid"}}
     completed = add_implied_keys(_add_network_task(_allow_stored_name(table)), where)
     config = SCHEMA.build_dataclass(Config, completed, where)
     check_history_config(config)

@@ -39,14 +39,13 @@ PLACES = {
 def record_arguments(arguments: Mapping[str, Any], reader_options: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the arguments of `fit` to JSON data. Those that would not come back equal are listed as missing."""
     # The other built-in callbacks only observe the fit.
-    callbacks = (
-        each
-        for each in arguments["callbacks"]
-        if type(each) in CALLBACKS.values() or not type(each).__module__.startswith("sparkdl.")
-    )
+    callbacks = (each for each in arguments["callbacks"] if type(each) in CALLBACKS.values())
+    has_custom = any(not type(each).__module__.startswith("sparkdl.") for each in arguments["callbacks"])
     values = {}
     missing = []
     for name, value in {**arguments, "callbacks": tuple(callbacks)}.items():
+        if name == "callbacks" and has_custom:  # a configuration still gets the built-in ones
+            missing.append(name)
         if value is None or (isinstance(value, list | tuple | bool) and not value):
             continue
         try:
@@ -132,7 +131,7 @@ def build_sections(record: Mapping[str, Any]) -> dict[str, Any]:
 
 def _list_python_arguments(record: Mapping[str, Any]) -> list[str]:
     values = record["values"]
-    names = [name for name in record["missing"] if name != "valid"]
+    names = [name for name in record["missing"] if name not in ("valid", "callbacks")]
     for section, table in values.get("spec", {}).items():
         names += [f"{section}.{key}" for key, value in table.items() if key == "entries" or value is None]
     names += [f"model.{key}" for key, value in values.get("net", {}).items() if value is None]

@@ -99,17 +99,20 @@ class ResolvedSettings(Mapping[str, Setting]):
     def to_toml(self) -> str:
         """Return the configuration with which `sparkdl train FILE --data ROWS --output MODEL` repeats the fit.
 
-        The weights are identical under the conditions of `to_arguments`.
+        The weights are identical under the conditions of `to_arguments`, unless a custom callback has changed them.
+        With `[lake]` and `[registry]` added, `sparkdl retrain` accepts the configuration.
 
         Returns:
-            The text of a configuration file. If the fit had a separate validation set, fill in `data.valid`.
+            The text of a configuration file. If the fit had a separate validation set, `train` needs `data.valid`.
 
         Raises:
-            ConfigError: If an argument of the fit was code, or the model is not the result of a single fit.
+            ConfigError: If the network, the loss or a metric was code, or the model is not the result of a single fit.
         """
         from sparkdl.defaults.repeating import build_sections
 
-        return to_toml(build_sections(self._require_arguments())) + "\n"
+        arguments = self._require_arguments()
+        note = "# The fit also had custom callbacks, which a configuration cannot hold.\n"
+        return note * ("callbacks" in arguments["missing"]) + to_toml(build_sections(arguments)) + "\n"
 
     def _require_arguments(self) -> Mapping[str, Any]:
         if self._arguments is None:

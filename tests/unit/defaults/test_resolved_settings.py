@@ -18,6 +18,7 @@ from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError
 from sparkdl.planner import plan
 from sparkdl.strategies import ModelAveraging
+from sparkdl.versions import tomllib
 from tests.support.task_cases import CASES
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -149,9 +150,22 @@ def test_code_and_rows_must_be_passed_again():
     trained = sparkdl.fit(FEW, spec=SPEC, training=SHORT, **own)
     with pytest.raises(ConfigError, match="net, callbacks, valid"):
         trained.settings.to_arguments()
-    with pytest.raises(ConfigError, match="net, callbacks"):
+    with pytest.raises(ConfigError, match=r"fit: net\."):
         trained.settings.to_toml()
     np.testing.assert_array_equal(sparkdl.fit(FEW, **trained.settings.to_arguments(**own)).params, trained.params)
+
+
+def test_retraining_accepts_the_configuration_of_a_fit_with_a_callback_and_validation_rows():
+    class Observer(sparkdl.Callback):
+        pass
+
+    callbacks = [Observer(), sparkdl.EarlyStopping(patience=7)]
+    text = sparkdl.fit(FEW, "mlp", SPEC, training=SHORT, callbacks=callbacks, valid=FEW).settings.to_toml()
+    assert text.startswith("# The fit also had custom callbacks")
+    sections = {"lake": {"path": "/lake", "partition": "day"}, "registry": {"path": "/registry", "name": "m"}}
+    config = from_dict(tomllib.loads(text) | sections)
+    assert [callback.patience for callback in config.training.callbacks] == [7]
+    assert config.data.valid is None
 
 
 def test_the_winner_of_a_search_has_sources_but_no_arguments():
