@@ -11,6 +11,7 @@ __all__ = [
     "ConfigError",
     "ConflictError",
     "DataError",
+    "IncompleteError",
     "Interrupted",
     "InvalidTypeError",
     "InvalidValueError",
@@ -75,6 +76,19 @@ class Cancelled(TrainingError):
     """
 
     result: Any = None
+
+
+class IncompleteError(SparkdlError):
+    """The main work is finished and kept, but a later step, such as updating MLflow, has failed. Repeat the call.
+
+    Args:
+        message: Description of the failed step.
+        result: The finished work, also available as the `result` attribute.
+    """
+
+    def __init__(self, message: str, result: Any = None) -> None:
+        super().__init__(message)
+        self.result = result
 
 
 class Interrupted(KeyboardInterrupt):

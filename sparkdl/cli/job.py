@@ -11,10 +11,11 @@ import pyarrow as pa
 
 from sparkdl._stopping import get_stop_request, use_stop_request
 from sparkdl._text import mark_macro
-from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
+from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.cli._tracking import create_trackers, log_results
 from sparkdl.cli.saving import (
     check_model_can_be_saved,
     check_output_paths,
@@ -22,7 +23,7 @@ from sparkdl.cli.saving import (
     save_metrics,
     save_report,
 )
-from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
+from sparkdl.config import Config, DataConfig, to_dict
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo, synthetic
 from sparkdl.data.io.files import open_file_dataset, require_local_path
@@ -35,7 +36,6 @@ from sparkdl.nn.bags import count_bags
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import METRICS_FILE
 from sparkdl.tasks.registry import choose_task, get_task
-from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
 from sparkdl.train.interrupt import defer_interrupt
@@ -109,6 +109,7 @@ def train(
     Raises:
         ConfigError: If the output exists or cannot be written. This is checked before training.
         TrainingError: If training fails, or the model had to be saved to a fallback location.
+        IncompleteError: If the model is saved, but could not be logged to MLflow.
     """
     data = config.data
     output = config.output
@@ -140,20 +141,8 @@ def train(
     )
     outcome = save_and_test_model(config, model, test, trained_on=rows)
     if model.stop_reason != INTERRUPTED:
-        for tracker in trackers:
-            tracker.log_final_results(outcome.metrics, model)
+        log_results(config, trackers, model, outcome.metrics)
     return outcome
-
-
-def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
-    """Create the experiment trackers enabled in the [tracking] section."""
-    trackers: list[Tracker] = []
-    if tracking.mlflow is not None:
-        trackers.append(MlflowRun(tracking.mlflow, tracking.experiment, register=tracking.register))
-    if tracking.tensorboard is not None:
-        identify(tracking.tensorboard).require_outside_tables("tracking.tensorboard")
-        trackers.append(TensorBoard(tracking.tensorboard))
-    return trackers
 
 
 @use_stop_request()

@@ -12,13 +12,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from sparkdl._text import format_table
-from sparkdl.cli.command import add_verbose_option, start_session
+from sparkdl.cli.command import add_config_options, add_master_option, add_verbose_option, start_session
 from sparkdl.config import load
 from sparkdl.config.stored import complete_stored_config
-from sparkdl.credentials import is_masked, redact
+from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.formatting import format_number
-from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.storage.files import list_folder
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, is_remote
@@ -40,7 +39,7 @@ DEFAULT_REASONS = {
 
 def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
     """Add the `registry` command and its subcommands to a parser's subparsers."""
-    summary = "List, inspect, compare, roll back and pin model versions."
+    summary = "Add, list, inspect, compare, roll back and pin model versions."
     registry: argparse.ArgumentParser = commands.add_parser(
         "registry", help="manage model versions", description=summary
     )
@@ -73,11 +72,23 @@ def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
             default = DEFAULT_REASONS[name]
             command.add_argument("--reason", default=default, required=not default, help="text for the registry's log")
         add_verbose_option(command)
+    summary = "put a model that was trained elsewhere into production"
+    command = subcommands.add_parser("add", help=summary, description=f"{summary.capitalize()}.")
+    command.add_argument("model", help="the model's folder or URL")
+    command.add_argument("conf", help="TOML configuration file with [lake] and [registry] sections")
+    command.add_argument(
+        "--as-of", metavar="PARTITION", help="last partition that it has learned (default: the latest)"
+    )
+    add_config_options(command)
+    add_master_option(command)
+    add_verbose_option(command)
     return registry
 
 
 def run_registry_command(args: argparse.Namespace) -> str:
     """Run a `registry` subcommand and return its output."""
+    if args.command == "add":
+        return _add(args)
     registry = open_registry(args.registry)
     if args.command == "list":
         return _format_versions(registry)
@@ -94,6 +105,19 @@ def run_registry_command(args: argparse.Namespace) -> str:
     return "\n".join(_diff_versions(registry, old, new))
 
 
+def _add(args: argparse.Namespace) -> str:
+    from sparkdl.lake import add_version  # the other subcommands start without Spark
+
+    if not args.conf.endswith(".toml"):
+        raise ConfigError(
+            f"The model must be followed by a TOML file with [lake] and [registry]; got {args.conf}. Start that file "
+            "from model.settings.to_toml(), and run: sparkdl registry add MODEL CONFIG.toml"
+        )
+    config = load(args.conf, args.set, args.allow_code)
+    spark = start_session("sparkdl registry", args.master)
+    return str(add_version(config, args.model, as_of=args.as_of, spark=spark))
+
+
 def _decide(registry: Registry, args: argparse.Namespace) -> str:
     """Run a subcommand that changes the production version, the pin or the quarantine, and return its output."""
     if args.command == "pin":
@@ -108,17 +132,22 @@ def _decide(registry: Registry, args: argparse.Namespace) -> str:
     if args.command == "acknowledge":
         return f"the rows that were deleted from {', '.join(registry.acknowledge(reason=args.reason))} may stay"
     before = {entry.partition for entry in registry.read_status().quarantine if entry.version}
-    if args.command == "rollback":
-        version = registry.rollback(args.to, args.reason, accept_data=args.accept_data)
-    else:
-        version = registry.force_promotion(args.version, args.reason)
-    after = [entry.partition for entry in registry.read_status().quarantine if entry.version]
-    if held := [value for value in after if value not in before]:
-        command = shlex.join(["sparkdl", "registry", "accept", str(redact(args.registry)), *held])
-        log.warning("The partitions that the withdrawn versions learned are quarantined. To release them: %s", command)
-    if released := sorted(before - {*after}):
-        log.warning("Version %s has learned %s, which left the quarantine", version.name, ", ".join(released))
-    _update_mlflow_champion_alias(registry, version, args.registry)
+    configured = load(args.registry).registry if args.registry.endswith(".toml") else None
+    uri = None if configured is None else configured.mlflow
+    try:
+        if args.command == "rollback":
+            version = registry.rollback(args.to, args.reason, accept_data=args.accept_data, mlflow=uri)
+        else:
+            version = registry.force_promotion(args.version, args.reason, mlflow=uri)
+    finally:  # the quarantine has changed even if MLflow was not updated
+        after = [entry.partition for entry in registry.read_status().quarantine if entry.version]
+        if held := [value for value in after if value not in before]:
+            command = shlex.join(["sparkdl", "registry", "accept", str(redact(args.registry)), *held])
+            log.warning(
+                "The partitions that the withdrawn versions learned are quarantined. To release them: %s", command
+            )
+        if released := sorted(before - {*after}):
+            log.warning("The production version has learned %s, which left the quarantine", ", ".join(released))
     return f"version {version.name}, as of {version.about.get('as_of')}, is now in production"
 
 
@@ -159,21 +188,6 @@ def _needs_spark_to_access(path: str) -> bool:
     return is_remote(path) and (has_site_config or path.partition(":")[0] not in OBJECT_SCHEMES)
 
 
-def _update_mlflow_champion_alias(registry: Registry, version: Version, registry_or_config_path: str) -> None:
-    """Point MLflow's "champion" alias at the new production version, if MLflow is configured."""
-    configured = load(registry_or_config_path).registry if registry_or_config_path.endswith(".toml") else None
-    uri = (configured and configured.mlflow) or (version.about.get("config") or {}).get("registry", {}).get("mlflow")
-    if is_masked(uri):
-        log.warning(
-            "MLflow was not updated, because the registry does not store the password of %s. Run: sparkdl registry "
-            "rollback CONFIG.toml --to %s",
-            uri,
-            version.name,
-        )
-    elif uri:
-        sync_champion_alias(registry, uri)
-
-
 def _get_named_or_production_version(registry: Registry, name: str | None) -> Version:
     if name is not None:
         return registry.version(name)
@@ -195,7 +209,9 @@ def _format_versions(registry: Registry) -> str:
     for version in registry.versions():
         evaluation = version.about.get("evaluation") or {}
         metric = (
-            f"{evaluation['metric']} {format_number(float(evaluation['score']['challenger']))}" if evaluation else ""
+            f"{evaluation['metric']} {format_number(float(evaluation['score']['challenger']))}"
+            if evaluation and evaluation["score"]["rows"]
+            else ""
         )
         state = states.get(version.name, "never promoted")
         rows.append((version.name, str(version.about.get("as_of", "")), version.parent or "", metric, state))

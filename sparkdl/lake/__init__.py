@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
+    from sparkdl.lake.addition import add_version
     from sparkdl.lake.api import retrain, retrain_range
     from sparkdl.lake.erasure.api import erase
     from sparkdl.lake.erasure.plan import Erasure
@@ -34,6 +35,7 @@ __all__ = [
     "RetrainResult",
     "ServedModel",
     "Version",
+    "add_version",
     "erase",
     "monitor",
     "replay",

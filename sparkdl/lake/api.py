@@ -14,7 +14,7 @@ from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.choices import names_pretrained_model
 from sparkdl.credentials import mask_keys_in_errors
-from sparkdl.errors import ConfigError, ConflictError, DataError
+from sparkdl.errors import ConfigError, ConflictError, DataError, IncompleteError
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 from sparkdl.lake.registry.store import Registry
@@ -48,20 +48,19 @@ def retrain(
     - A tenth of a column's new values are well outside the column's range.
     - The history has doubled, or most of a large vocabulary is no longer in use.
 
-    docs/retraining.md gives the four rules of a promotion. They have these special cases:
+    docs/retraining.md gives the five rules of a promotion. They have these special cases:
 
-    - With fewer than 10 held-out rows, the adaptive policy warns and skips rule 1. The holdout policy rejects the
-      candidate.
-    - If the metric is undefined, as is the AUC of one class, the adaptive policy warns, and promotes unless
-      `evaluation.floor` is set. The holdout policy stops the run.
+    - With fewer than 10 held-out rows, both policies warn. The adaptive policy skips rule 1, and the holdout policy
+      rejects the candidate if `evaluation.confidence` is above 0.5.
+    - If no held-out row is usable, or the metric is undefined, as is the AUC of one class, the adaptive policy keeps
+      the production version. The holdout policy stops the run.
     - After a sudden change, a candidate may gain on the new partitions and lose on the earlier ones. The adaptive
-      policy skips rules 1 and 4 if the gain is at least a quarter of the loss.
+      policy skips rules 1 and 4 if the gain is at least a quarter of the loss. A large loss, or one against a constant
+      prediction, is excused only if the latest two partitions both show the change.
     - For a new class, the adaptive policy skips rule 1 if `evaluation.confidence` is below 0.5. Both policies warn
       until held-out rows prove that the class is learned.
-    - If the two versions cannot score the same rows, the candidate only has to reach `evaluation.floor` and match a
+    - If the production version cannot read the rows, the candidate only has to reach `evaluation.floor` and match a
       constant prediction.
-    - Both policies warn of a candidate that is worse than a constant prediction. The adaptive policy rejects it if it
-      is also worse than production, except after a sudden change.
 
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
@@ -81,6 +80,7 @@ def retrain(
         ConflictError: If another writer has replaced or removed data that the run has read. Repeat the call.
         ConfigError: If the configuration is invalid or another run holds the registry's lock.
         TrainingError: If training fails.
+        IncompleteError: If the run has finished, but `registry.mlflow` was not updated. Its `result` is the run's.
 
     Example:
         >>> import pyarrow as pa, pyarrow.parquet as pq
@@ -169,16 +169,24 @@ def retrain_range(
         ConflictError: If another writer has replaced or removed data that a run has read. Repeat the call.
         ConfigError: If the configuration is invalid or another run holds the registry's lock.
         TrainingError: If training fails.
+        IncompleteError: After the last run, if `registry.mlflow` was not updated.
     """
     config = config if isinstance(config, Config) else load(os.fspath(config))
     spark = spark or SparkSession.builder.getOrCreate()
+    unfinished = None
     for value in list_partition_range(config, first, last, spark):
         try:
             yield retrain(config, value, spark=spark, force=force)
+            unfinished = None
+        except IncompleteError as e:  # the next run tries again
+            unfinished = e
+            yield e.result
         except ConflictError:  # a later run would make it impossible to repeat this one
             raise
         except DataError as e:
             yield e
+    if unfinished is not None:
+        raise unfinished
 
 
 def list_partition_range(config: Config, first: str, last: str, spark: SparkSession) -> list[str]:

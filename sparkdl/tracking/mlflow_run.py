@@ -13,7 +13,7 @@ from typing import Any
 
 from sparkdl.api import TrainedModel
 from sparkdl.credentials import redact, redact_text
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import IncompleteError, InvalidValueError
 from sparkdl.tracking.background import BackgroundQueue
 from sparkdl.tracking.mlflow_model import build_connection_error, create_client, ensure_experiment, upload_model
 from sparkdl.tracking.trackers import Tracker
@@ -34,7 +34,7 @@ class MlflowRun(Tracker):
     """Callback that logs hyperparameters, metrics and the final status of each fit to an MLflow run.
 
     A fit that resumes from a checkpoint continues its run. If MLflow is unreachable at the start, `fit` raises
-    ConfigError. Later failures only log a warning, and the affected metrics are sent again with the next ones.
+    ConfigError. Metrics that cannot be sent during the fit are sent again with the next ones.
 
     Args:
         uri: Tracking server or database, or "databricks-uc" for Unity Catalog. None uses MLflow's configuration.
@@ -116,19 +116,24 @@ class MlflowRun(Tracker):
         Raises:
             ConfigError: If MLflow is not installed, or the URI is invalid.
         """
-        if self.run_id is None:
-            self._client = create_client(self.uri, "tracking.mlflow", self.register)
-            self.run_id = self._resume_or_create_run({}, None)
-            self._client.set_terminated(self.run_id, "FINISHED")
-        return upload_model(self._client, self.run_id, model, self.register)
+        run_id = self._ensure_run()
+        return upload_model(self._client, run_id, model, self.register)
 
     def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        # A failure only logs a warning, because the job has already saved the model.
         try:
+            self._ensure_run()
             self.log_metrics(figures)
             self.log_model(model)
         except Exception as e:
-            log.warning("Could not log the model to MLflow: %s", redact_text(str(e)))
+            raise IncompleteError(f"The model could not be logged to MLflow ({redact_text(str(e))}).", model) from e
+
+    def _ensure_run(self) -> str:
+        """Return the ID of the latest run. Without a fit, reopen the run of a loaded state, or create one."""
+        if self._client is None or self.run_id is None:
+            self._client = create_client(self.uri, "tracking.mlflow", self.register)
+            self.run_id = self._resume_or_create_run({}, self.run_id)
+            self._client.set_terminated(self.run_id, "FINISHED")
+        return self.run_id
 
     def _require_run_id(self) -> str:
         if self.run_id is None:

@@ -20,4 +20,7 @@ class Tracker(Callback):
         Args:
             figures: Final metrics by name, such as `test.accuracy`.
             model: The trained model.
+
+        Raises:
+            IncompleteError: If the model cannot be logged or registered.
         """

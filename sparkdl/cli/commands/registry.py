@@ -1,4 +1,4 @@
-"""List, inspect, compare, roll back and pin the model versions in a registry."""
+"""Add, list, inspect, compare, roll back and pin the model versions in a registry."""
 
 from __future__ import annotations
 

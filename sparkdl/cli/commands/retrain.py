@@ -25,7 +25,7 @@ from sparkdl.cli.command import (
 )
 from sparkdl.config import Config, load
 from sparkdl.credentials import redact_text
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, IncompleteError
 from sparkdl.lake import Registry, RetrainResult, retrain, retrain_range
 from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
 from sparkdl.storage.files import Files, LocalFiles
@@ -70,6 +70,9 @@ def run(args: argparse.Namespace) -> int:
             result = retrain(
                 config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, from_scratch=args.from_scratch
             )
+        except IncompleteError as e:
+            _report_retraining_result(e.result, write)
+            raise
         except BaseException:
             write(_find_latest_run_record(config, started))
             raise

@@ -35,6 +35,7 @@ from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli._histories import add_history_options, convert_history_options
 from sparkdl.cli._image_columns import apply_layout, label_by_subfolder, warn_unless_shipped
 from sparkdl.cli._output_files import list_inputs
+from sparkdl.cli._tracking import finish_logging, has_unlogged_model
 from sparkdl.cli.autoconfig import add_data_options, needs_label, open_training_data, select_columns
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
@@ -108,6 +109,8 @@ def run(args: argparse.Namespace) -> int:
     if args.verbose:
         print(job.format_config(config))
     config, spark = _start_spark_if_needed(config, args.master)
+    if finish_logging(config):
+        return 0
     check_output_paths(config.output, checkpoints=config.checkpoint.folder, inputs=list_inputs(config, args.conf))
     outcome = job.train(
         config,
@@ -186,7 +189,8 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
         apply_override(table, override, {}, "")
     keys = table.get("data", {})
     draft, spark = _start_spark_if_needed(_load_draft(args), args.master)
-    check_output_paths(draft.output)
+    if not has_unlogged_model(draft):
+        check_output_paths(draft.output)
     if implied := apply_layout(args, spark):
         if not keys.keys().isdisjoint(SPLIT_KEYS) and implied.pop("valid", None):
             log.warning("the folder's validation split is not used, because --set names other validation rows")

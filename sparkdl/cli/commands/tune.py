@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._output_files import list_inputs
+from sparkdl.cli._tracking import create_trackers, finish_logging, log_results
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.cli.tuning import run_tuning
@@ -34,10 +35,13 @@ def run(args: argparse.Namespace) -> int:
     spark = None if config.training.backend else start_session("sparkdl tune", args.master)
     if spark is None:
         config = prepare_to_run_without_spark(config, "sparkdl tune")
+    if finish_logging(config):
+        return 0
     check_output_paths(config.output, inputs=list_inputs(config, args.conf))
     outcome = run_tuning(config, spark, on_trial=lambda record: print(format_trial_line(record), flush=True))
     print(f"\n{outcome.report()}")
     if outcome.job is not None:
+        log_results(config, create_trackers(config.tracking), outcome.job.model, outcome.job.metrics)
         return 0
     folder = config.tune.folder
     advice = f"run the same command to resume from {folder}" if folder else "set tune.folder to make a search resumable"

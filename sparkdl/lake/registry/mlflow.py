@@ -12,7 +12,10 @@ from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 from sparkdl.api import load
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.credentials import is_masked, redact_text
+from sparkdl.errors import IncompleteError
+from sparkdl.lake.registry.reader import RegistryReader
+from sparkdl.lake.registry.version import Version
 from sparkdl.tracking.mlflow_model import create_client, ensure_experiment, ensure_registered_model, upload_model
 
 ALIAS = "champion"
@@ -21,24 +24,37 @@ VERSION_TAG = "sparkdl_version"
 DIGEST_TAG = "sparkdl_sha256"
 
 
-def sync_champion_alias(registry: Registry, uri: str) -> str | None:
+def sync_champion_alias(registry: RegistryReader, uri: str, result: object = None) -> str | None:
     """Point MLflow's "champion" alias at the production version, uploading the model if necessary.
 
     Args:
         registry: The registry to mirror.
         uri: MLflow tracking server or database.
+        result: The caller's finished work, for the error.
 
     Returns:
         MLflow's version number, or None if no version is in production.
 
     Raises:
-        ConfigError: If MLflow is not installed or the URI is invalid.
-        mlflow.MlflowException: If MLflow rejects a request.
+        IncompleteError: If MLflow cannot be updated.
     """
-    client = create_client(uri, "registry.mlflow", registry.name)
     version = registry.get_production_version()
     if version is None:
         return None
+    state = f"Version {version.name} is in production, but MLflow's @{ALIAS} was not moved"
+    if is_masked(uri):
+        command = f"sparkdl registry rollback CONFIG.toml --to {version.name}"
+        raise IncompleteError(
+            f"{state}, because the registry does not store the password of {uri}. Run: {command}", result
+        )
+    try:
+        return _move_alias(registry, version, uri)
+    except Exception as e:
+        raise IncompleteError(f"{state} ({redact_text(str(e))}). Repeat the command to move it.", result) from e
+
+
+def _move_alias(registry: RegistryReader, version: Version, uri: str) -> str:
+    client = create_client(uri, "registry.mlflow", registry.name)
     # A recreated registry reuses version numbers, so match by content. model.json includes the weights' checksum.
     digest = hashlib.sha256(registry.files.read_bytes(posixpath.join(version.model_path, "model.json"))).hexdigest()
     tags = {VERSION_TAG: version.name, DIGEST_TAG: digest}
@@ -57,7 +73,7 @@ class MirroredVersion(NamedTuple):
     as_of: str
 
 
-def list_mirrored_versions(registry: Registry, uri: str) -> list[MirroredVersion]:
+def list_mirrored_versions(registry: RegistryReader, uri: str) -> list[MirroredVersion]:
     """List the versions that were ever uploaded for the registry's model, oldest first."""
     client = create_client(uri, "registry.mlflow", registry.name)
     own = (version for version in _iter_model_versions(client, registry.name) if VERSION_TAG in version.tags)
@@ -67,7 +83,7 @@ def list_mirrored_versions(registry: Registry, uri: str) -> list[MirroredVersion
     ]
 
 
-def delete_mirrored_versions(registry: Registry, uri: str, numbers: Collection[str]) -> None:
+def delete_mirrored_versions(registry: RegistryReader, uri: str, numbers: Collection[str]) -> None:
     """Delete MLflow's model versions with their runs and files. MLflow itself would only mark the files as deleted."""
     client = create_client(uri, "registry.mlflow", registry.name)
     from mlflow.store.artifact.artifact_repository_registry import get_artifact_repository
@@ -101,7 +117,7 @@ def _upload_version(client: Any, name: str, version: Version, tags: dict[str, st
     """Log a version's model and holdout score as a new run, and return MLflow's version number."""
     run_tags = {key: str(version.about.get(key)) for key in ("as_of", "parent")}
     run = client.create_run(ensure_experiment(client, EXPERIMENT), run_name=f"{name} {version.name}", tags=run_tags)
-    if evaluation := version.about.get("evaluation"):
+    if (evaluation := version.about.get("evaluation")) and evaluation["score"]["rows"]:
         client.log_metric(run.info.run_id, evaluation["metric"], evaluation["score"]["challenger"])
     number = upload_model(client, run.info.run_id, load(version.model_path), name, tags=tags)
     client.set_terminated(run.info.run_id)

@@ -96,7 +96,7 @@ class RegistryReader:
 
         :meta private:
         """
-        return Manifest.from_json(self.read_version_json(version, MANIFEST))
+        return Manifest.from_json(self.read_version_json(version, MANIFEST), version.about.get("config"))
 
     def latest(self) -> Version | None:
         """Return the most recently published version, promoted or not, or None if there is none."""

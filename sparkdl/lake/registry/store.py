@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 PATIENCE_S = 60.0  # how long to wait for a concurrent promotion
 BEGUN = "begun"  # reserves a version's number
+UNFINISHED = "mlflow.pending"  # names the change of production that MLflow has not followed
 
 
 class Registry(RegistryReader):
@@ -120,7 +121,7 @@ class Registry(RegistryReader):
         self._update_report()
         return is_promoted
 
-    def force_promotion(self, version: str | int, reason: str) -> Version:
+    def force_promotion(self, version: str | int, reason: str, *, mlflow: str | None = None) -> Version:
         """Put a version into production, although it was rejected or withdrawn, or production is pinned.
 
         The partitions that the version has learned leave the quarantine. If it is older than the production version,
@@ -129,17 +130,26 @@ class Registry(RegistryReader):
         Args:
             version: Version number.
             reason: Text for the log.
+            mlflow: URI of the MLflow whose "champion" alias is moved. Defaults to the stored `registry.mlflow`.
 
         Returns:
             The version that is now in production.
 
         Raises:
             ConfigError: If there is no such version, or another job changed the production version at the same time.
+            IncompleteError: If production has changed, but MLflow was not updated. Repeat the call.
         """
-        return self._replace_production(self.get_production_version(), self.version(version), reason, "force")
+        current = self.get_production_version()
+        target = self._replace_production(current, self.version(version), reason, "force")
+        return self._update_mlflow(target, current, mlflow)
 
     def rollback(
-        self, to: str | int | None = None, reason: str = "rolled back", *, accept_data: bool = False
+        self,
+        to: str | int | None = None,
+        reason: str = "rolled back",
+        *,
+        accept_data: bool = False,
+        mlflow: str | None = None,
     ) -> Version:
         """Promote an earlier model version back to production, and withdraw the later ones.
 
@@ -150,24 +160,33 @@ class Registry(RegistryReader):
                 withdrawn, to the previous production version.
             reason: Text for the log.
             accept_data: Whether the next run may learn those partitions again, because the data was not at fault.
+            mlflow: URI of the MLflow whose "champion" alias is moved. Defaults to the stored `registry.mlflow`.
 
         Returns:
             The version that is now in production.
 
         Raises:
             ConfigError: If there is no such version, or another job changed the production version at the same time.
+            IncompleteError: If production has changed, but MLflow was not updated. Repeat the call, which then only
+                updates MLflow.
         """
         status = self.read_status()
         current = status.production
         if current is None:
             raise ConfigError(f"The registry {self.root} has no production version to roll back.")
+        with suppress(FileNotFoundError):
+            unfinished = self.files.read_bytes(self._join_to_root(UNFINISHED)).decode().split()
+            if to is None and status.since and unfinished[1:] == ["rollback", current.name, status.since.when]:
+                log.warning("Finishing the earlier rollback to version %s. To go further back, use --to", current.name)
+                return self._update_mlflow(current, self._read_version(unfinished[0]), mlflow)
         target = self._find_rollback_target(status) if to is None else self.version(to)
         if target is None:
             raise ConfigError(
                 f"Version {current.name} of {self.root} has no parent version to roll back to. Specify the version "
                 "to restore with --to (to= in Python)."
             )
-        return self._replace_production(current, target, reason, "rollback", holds_data=not accept_data)
+        self._replace_production(current, target, reason, "rollback", holds_data=not accept_data)
+        return self._update_mlflow(target, current, mlflow)
 
     def pin(self, reason: str) -> None:
         """Keep the production version until `unpin`. Retraining runs still train and store their candidates.
@@ -343,6 +362,21 @@ class Registry(RegistryReader):
                 "Check which version is in production now, and repeat the command if it is still needed."
             )
         self._update_report()
+        return target
+
+    def _update_mlflow(self, target: Version, replaced: Version | None, uri: str | None) -> Version:
+        """Move the alias to `target`, and return it. A marker keeps a repeated rollback from going further back."""
+        previous = replaced or target
+        stored = (each.about.get("config", {}).get("registry", {}).get("mlflow") for each in (previous, target))
+        if uri := uri or next(filter(None, stored), None):
+            from sparkdl.lake.registry.mlflow import sync_champion_alias  # servers and scoring jobs never need it
+
+            since = self.read_status().since
+            assert since is not None
+            marker = self._join_to_root(UNFINISHED)
+            self.files.write_bytes(marker, f"{previous.name} {since.action} {target.name} {since.when}".encode())
+            sync_champion_alias(self, uri, target)
+            self.files.delete(marker)
         return target
 
     def _update_report(self, *, even_without_runs: bool = False) -> None:

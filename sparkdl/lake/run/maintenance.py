@@ -8,6 +8,7 @@ from functools import partial
 
 from sparkdl.config import RegistryConfig
 from sparkdl.credentials import redact_text
+from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import prune_run_records
 from sparkdl.lake.registry.store import Registry
@@ -16,8 +17,13 @@ from sparkdl.lake.report.page import write_retraining_report
 log = logging.getLogger(__name__)
 
 
-def maintain_registry(settings: RegistryConfig, registry: Registry, *, prunes: bool = True) -> None:
-    """Prune old versions and run records, rebuild the HTML report and sync MLflow. Failures are only logged."""
+def maintain_registry(
+    settings: RegistryConfig, registry: Registry, *, prunes: bool = True, result: object = None
+) -> None:
+    """Prune old versions and run records, rebuild the HTML report and sync MLflow.
+
+    Failures are only logged, except that of MLflow after a run that has finished with a `result`.
+    """
     actions: dict[str, Callable[[], object]] = {}
     if prunes:
         actions["prune old versions"] = partial(registry.prune_versions, settings.keep)
@@ -25,9 +31,11 @@ def maintain_registry(settings: RegistryConfig, registry: Registry, *, prunes: b
         actions["prune old run records"] = partial(prune_run_records, registry, settings.keep_runs)
     actions["write the HTML report"] = partial(write_retraining_report, registry)
     if settings.mlflow:
-        actions["update MLflow"] = partial(sync_champion_alias, registry, settings.mlflow)
+        actions["update MLflow"] = partial(sync_champion_alias, registry, settings.mlflow, result)
     for what, action in actions.items():
         try:
             action()
         except Exception as e:
+            if isinstance(e, IncompleteError) and result is not None:
+                raise
             log.warning("Could not %s: %s", what, redact_text(str(e)))

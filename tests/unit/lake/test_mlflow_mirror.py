@@ -11,7 +11,9 @@ import numpy as np
 import pytest
 
 import sparkdl
+from sparkdl.__main__ import main
 from sparkdl.config import from_dict
+from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
@@ -110,3 +112,35 @@ def test_recreated_registry_is_matched_by_content(tmp_path: Path, monkeypatch: p
         assert sync_champion_alias(registry, uri) == expected
         champion = RestrictedClient(uri).get_model_version_by_alias(name, "champion")
         assert (str(champion.version), champion.tags["sparkdl_version"]) == (expected, "000001")
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_failed_move_of_the_alias_is_an_error_that_a_repetition_repairs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    client = mlflow.MlflowClient(uri, uri)
+    client.create_experiment("sparkdl", (tmp_path / "blocked/artifacts").as_uri())
+    Path("blocked").write_text("a file, in which no artifact can be stored")
+    registry = Registry(LocalFiles(), str(tmp_path), "blobs")
+    lake = Tables({number: day(number) for number in range(1, 6)})
+    sections = {"registry": {"path": str(tmp_path), "name": "blobs", "mlflow": uri}}
+    config = from_dict(TABLES | sections | {"evaluation": TABLES.get("evaluation", {}) | {"margin": 100.0}})
+    for as_of in (3, 4, 5):
+        with pytest.raises(IncompleteError, match="@champion") as error:
+            run_night(config, registry, lake, as_of)
+        assert error.value.result.decision == "promoted"
+    assert main(["registry", "rollback", registry.root]) == 1
+    assert main(["registry", "rollback", registry.root]) == 1
+    Path("blocked").unlink()
+    assert main(["registry", "rollback", registry.root]) == 0
+    assert client.get_model_version_by_alias("blobs", "champion").tags["sparkdl_version"] == "000002"
+    assert registry.rollback().name == "000001"
+    assert client.get_model_version_by_alias("blobs", "champion").tags["sparkdl_version"] == "000001"
+
+
+def test_promotion_fails_without_the_password_of_mlflow(tmp_path):
+    registry = Registry(LocalFiles(), str(tmp_path), "m")
+    registry.publish(lambda _: None, {"config": {"registry": {"mlflow": "postgresql://me:secret@127.0.0.1/runs"}}})
+    with pytest.raises(IncompleteError, match=r"rollback CONFIG\.toml --to 000001") as error:
+        registry.force_promotion(1, "checked")
+    assert error.value.result == registry.get_production_version()
