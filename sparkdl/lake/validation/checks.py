@@ -217,7 +217,7 @@ def _measure_column_quality(
         listed = ", ".join(named + ["..."] * (len(new) > len(named))) if named else f"{len(new):,} rare ones"
         share = sum(new.values()) / total
         # The reference's own rare values are not stored, so they look unseen too.
-        excess = share - reference.others / max(1.0, reference.total_row_count)
+        excess = share - reference.expected_unseen_share
         yield _DataQualityMeasurement(
             excess, config.unseen, f"{name} has unseen values in {share:.1%} of the rows: {listed}."
         )

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.lake.formatting import format_number
 
 BUCKETS = 10  # per numeric column
@@ -81,6 +82,12 @@ class CategoryCounts:
     def total_row_count(self) -> float:
         """Total number of rows, including those with a missing value."""
         return sum(self.counts.values()) + self.missing + self.others
+
+    @property
+    def expected_unseen_share(self) -> float:
+        """Good-Turing estimate for new rows: the share of rows without which their category would not be stored."""
+        least = MIN_STORED_ROWS if self.others else 1
+        return (self.others + sum(n for n in self.counts.values() if n <= least)) / max(1.0, self.total_row_count)
 
     def plus(self, later: CategoryCounts) -> CategoryCounts:
         """Add another histogram, keeping only the most frequent categories."""

@@ -29,7 +29,7 @@ from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
-from sparkdl.lake.validation.summaries import Content, name_summaries, summarize_column
+from sparkdl.lake.validation.summaries import Content, name_categorical_summaries, name_summaries, summarize_column
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.versions import try_cast
@@ -292,14 +292,14 @@ def classify_columns(
 def _find_content(
     name: str, spark_type: str, kind: Kind | None, spec: DataSpec, sample: pa.Array | None
 ) -> Content | None:
-    """Return "image", "list" or "text" for a summarized feature, or else None. `sample` holds its first strings."""
+    """Return the content type of a summarized feature, or else None. `sample` holds its first strings."""
     strings = [] if sample is None else sample.drop_null().to_pylist()
     is_named = spec.features == (name,) and bool(strings) and all(map(IMAGE_NAME.fullmatch, strings))
     is_file = spark_type == "binary" or spark_type.startswith(("struct<bytes:", "struct<origin:", "struct<path:"))
     if is_named or is_file or isinstance(kind, Image) or (spec.image != "none" and spark_type == "string"):
         return "image"
     if spark_type.startswith("array<"):
-        return "list"
+        return "strings" if spark_type == "array<string>" else "list"
     return "text" if isinstance(kind, Text) and spark_type == "string" else None
 
 
@@ -321,7 +321,9 @@ def profile_rows(
     columns = [quote_column(partition).cast("string"), row_hash(df), *select_checked_values(df, kinds, missing)]
     columns += map(quote_column, contents)
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
-    kinds = kinds._replace(numbers=(*kinds.numbers, *name_summaries(contents)))
+    elements = name_categorical_summaries(contents)
+    numbers = (name for name in name_summaries(contents) if name not in elements)
+    kinds = kinds._replace(numbers=(*kinds.numbers, *numbers), categories=(*elements, *kinds.categories))
     profile = _profile_columns(selected, kinds, label, contents)
     profile.contents = contents
     if kinds.numbers and profile.rows.total() > profile.sample.rows and profile.duplicate_fraction > MAX_DUPLICATES:
@@ -370,13 +372,14 @@ def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataPro
 def _profile_partition(
     kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch], label: str | None, contents: Mapping[str, Content]
 ) -> str:
-    """Profile batches that end with the columns of `contents`, whose summaries are appended to the numeric columns."""
+    """Profile batches that end with the columns of `contents`, whose summaries follow the numeric columns."""
     profile = DataProfile(kinds, label=label)
-    position = 2 + len(kinds.numbers) - len(name_summaries(contents))
+    position = 2 + len(kinds.numbers) - len(name_summaries(contents)) + len(name_categorical_summaries(contents))
     for batch in filter(len, batches):
         columns = batch.columns[: batch.num_columns - len(contents)]
         summaries = map(summarize_column, contents, contents.values(), batch.columns[len(columns) :])
-        columns[position:position] = [numbers for each in summaries for numbers in each.values()]
+        added = (column for each in summaries for column in each.values())
+        columns[position:position] = sorted(added, key=lambda column: pa.types.is_string(column.type))
         profile.add(pa.record_batch(columns, names=list(map(str, range(len(columns))))))
     exclude_modules_from_gc()
     return profile.to_json()

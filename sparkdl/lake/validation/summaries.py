@@ -1,9 +1,10 @@
-"""Summary statistics of each image, list or text, which data checks and monitoring treat as numeric columns."""
+"""Summary statistics of each image, list or text, which data checks and monitoring treat as further columns."""
 
 from __future__ import annotations
 
 import json
 import math
+import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Literal
@@ -18,11 +19,12 @@ from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value
 
-Content = Literal["image", "list", "text"]
+Content = Literal["image", "list", "strings", "text"]
 
 STATISTICS: Mapping[Content, tuple[str, ...]] = {
     "image": ("brightness", "contrast", "height", "width"),
     "list": ("length", "mean", "spread"),
+    "strings": ("length", "element"),
     "text": ("length",),
 }
 SIDE = 32  # pixels that suffice to measure an image
@@ -33,8 +35,18 @@ def name_summaries(contents: Mapping[str, Content]) -> dict[str, str]:
     return {f"{name} ({statistic})": name for name, content in contents.items() for statistic in STATISTICS[content]}
 
 
+def name_categorical_summaries(contents: Mapping[str, Content]) -> list[str]:
+    """List the summaries that are categories. All others are numbers."""
+    return [f"{name} (element)" for name, content in contents.items() if content == "strings"]
+
+
 def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str, pa.Array]:
     """Compute a column's summaries, by name. They are NaN for missing and unreadable values."""
+    if content == "strings":
+        samples = [_sample_element(value) for value in values.to_pylist()]
+        lengths = pa.array([length for length, _ in samples], pa.float64())
+        elements = pa.array([element for _, element in samples], pa.string())
+        return dict(zip(name_summaries({name: content}), (lengths, elements), strict=True))
     if content == "text":
         numbers = pc.utf8_length(values.cast(pa.string())).to_numpy(zero_copy_only=False)[:, None]
     elif content == "image":
@@ -45,6 +57,15 @@ def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str,
         numbers = _measure_lists(values)
     columns = (pa.array(column, pa.float64()) for column in numbers.astype(np.float64).T)
     return dict(zip(name_summaries({name: content}), columns, strict=True))
+
+
+def _sample_element(value: Any) -> tuple[float, str | None]:
+    """Return the length of a list or of its JSON, and one element. More would not be independent samples."""
+    with suppress(TypeError, ValueError, RecursionError):
+        items = json.loads(value) if isinstance(value, str) else value
+        texts = [str(item) for item in items if item is not None]
+        return len(items), texts[zlib.crc32("".join(texts).encode()) % len(texts)] if texts else None
+    return math.nan, None
 
 
 def _measure_image(value: Any) -> tuple[float, ...]:
