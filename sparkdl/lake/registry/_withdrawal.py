@@ -59,8 +59,12 @@ def _list_learned_partitions(
     held = dict[str, QuarantineEntry]()
     for version in versions:
         trained = _try_read_manifest(registry, version)
-        if trained is None or restored is None:
+        text = f"version {version.name} learned it, and was withdrawn: {reason}"
+        if trained is None:
+            for value in version.about.get("fresh") or filter(None, [version.about.get("as_of")]):
+                held.setdefault(value, QuarantineEntry(value, "", text, version.name))
             continue
+        restored = restored or _estimate_manifest(target, trained)
         changes = trained.diff(restored)
         before = {p.value: p for p in restored.partitions}
         changed = (p for p in trained.partitions if p.value in changes.changed)
@@ -68,7 +72,6 @@ def _list_learned_partitions(
         listed = version.about["config"].get("checks", {}).get("accept", ())
         accepted = {normalize_partition_value(str(value), trained.type) for value in listed}
         for p in (p for p in trained.partitions if p.value in learned):
-            text = f"version {version.name} learned it, and was withdrawn: {reason}"
             first = held.get(p.value, QuarantineEntry(p.value, p.digest, text, version.name))
             held[p.value] = first._replace(
                 digest=p.digest,
@@ -77,6 +80,13 @@ def _list_learned_partitions(
                 was_accepted=first.was_accepted or p.value in accepted,
             )
     return held
+
+
+def _estimate_manifest(version: Version, later: Manifest) -> Manifest:
+    """Return the partitions of a `later` manifest up to the last one that a version without a manifest has learned."""
+    last = (version.about.get("fresh") or [version.about.get("as_of")])[-1]
+    earlier = (p for p in later.partitions if last is None or later.to_sort_key(p.value) <= later.to_sort_key(last))
+    return replace(later, partitions=tuple(earlier))
 
 
 def _has_only_lost_rows(before: Partition, after: Partition) -> bool:
@@ -98,5 +108,5 @@ def _try_read_manifest(registry: History, version: Version) -> Manifest | None:
     try:
         return registry.read_manifest(version)
     except ModelFormatError:
-        log.warning("Version %s has no readable manifest. List the partitions to avoid in checks.exclude", version.name)
+        log.warning("Version %s has no readable manifest, so its partitions are taken from its metadata", version.name)
         return None

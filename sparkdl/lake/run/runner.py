@@ -21,11 +21,12 @@ from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import Cancelled, ConfigError, ConflictError, DataError, ModelFormatError, TrainingError
+from sparkdl.lake.adaptive.retention import extend_retention
 from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.promotion.baseline import describe_baseline
-from sparkdl.lake.promotion.gate import PromotionVerdict, can_compare, check_safety, evaluate_candidate
+from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
 from sparkdl.lake.promotion.new_classes import list_new_classes, measure_recalls, read_recalls
 from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
 from sparkdl.lake.registry.reader import MANIFEST
@@ -41,6 +42,7 @@ from sparkdl.lake.run.maintenance import maintain_registry
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import choose_policy
 from sparkdl.lake.run.retained import RetainedRows, compare_with_lake, describe_retained_rows
+from sparkdl.lake.run.sampling import PartitionSampler
 from sparkdl.lake.run.selection import (
     Ancestry,
     DataSelector,
@@ -51,6 +53,7 @@ from sparkdl.lake.run.selection import (
 )
 from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, load_version, train_candidate
 from sparkdl.lake.sources.base import guard_reads, verify_reads
+from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 
@@ -58,7 +61,7 @@ log = logging.getLogger(__name__)
 
 STATISTICS = "statistics.json"
 FINAL = ("promoted", "kept")
-NOT_RECORDED = ("config", "published", "quarantine", "lasting", "baseline")  # of a version's metadata
+NOT_RECORDED = ("config", "published", "quarantine", "lasting", "fresh", "baseline")  # of a version's metadata
 
 
 @dataclass(frozen=True)
@@ -132,13 +135,14 @@ class RetrainRun:
 
         A failure is written to the registry's run history and re-raised.
         """
-        assert self.config.registry is not None
         with self.phases, self.registry.lock() as lock:
             self._status = self.registry.read_status()
+            result = None
             try:
-                return self._find_result_of_earlier_run() or self._train_and_decide(lock)
+                result = self._find_result_of_earlier_run() or self._train_and_decide(lock)
             finally:
-                maintain_registry(self.config.registry, self.registry)
+                maintain_registry(extend_retention(self.config, self.registry), self.registry, result=result)
+        return result
 
     def train_draft(self, lock: Lock, parent: Version | None) -> Draft:
         """Train as if `parent` were in production, but neither publish nor record. The caller holds the `lock`."""
@@ -231,7 +235,15 @@ class RetrainRun:
             return None
         while start is not None and self._parse_partition_value(start.about["as_of"]) == now:  # happens only with force
             start = None if start.parent is None else self.registry.version(start.parent)
-        return start
+        return None if start is None or self._has_learned_excluded_partition(start) else start
+
+    def _has_learned_excluded_partition(self, version: Version) -> bool:
+        if not self.config.checks.exclude:
+            return False
+        manifest = self.registry.read_manifest(version)
+        if learned := Quarantine(self.config.checks, manifest).excluded & {*manifest.partition_values}:
+            log.warning("Training from scratch, because the model has learned the excluded partition %s", min(learned))
+        return bool(learned)
 
     def _parse_partition_value(self, value: str) -> Any:
         assert self.config.lake is not None
@@ -266,7 +278,18 @@ class RetrainRun:
         listing = self.lake.list_partitions(self.as_of)
         self.record |= self._describe_retained_rows(listing)
         selector = DataSelector(self.config, policy, self.lake, ancestry, self.record, self.phases, save_quarantine)
-        return selector.select(listing, trainer.find_surprises if trainer else lambda _: {}), trainer
+        learned = ancestry.manifest or ancestry.production_manifest
+        sampler = PartitionSampler(self.config, self.lake, learned, self._load_label_model(previous), ancestry.info)
+        return selector.select(listing, sampler.find_surprises), trainer
+
+    def _load_label_model(self, version: Version | None) -> TrainedModel | None:
+        """Return a version's model if it predicts the configured label from single rows of the configured columns."""
+        spec = self.config.data.spec
+        if version is None or not self.config.resolve_task().needs_label_column:
+            return None
+        model = self._load_model(version)
+        is_readable = {*model.data.spec.features} <= {*spec.features}
+        return model if is_readable and model.data.spec.label == spec.label else None
 
     def _describe_retained_rows(self, listing: Manifest) -> dict[str, Any]:
         """Return the run record's entries for the versions that hold rows which the lake has lost, if any does."""
@@ -301,6 +324,10 @@ class RetrainRun:
         config = self.config
         champion = self._status.production
         selection, trainer = self._select_and_check_data(parent_version, self._save_quarantine)
+        if self.repetition is None and 2 * len(selection.rewritten) > len(selection.manifest.partitions):
+            log.warning("Training from scratch, because most partitions were rewritten since the model learned them")
+            self._status = replace(self._status, quarantine=self.registry.read_status().quarantine)
+            return self._train(None, lock)
         manifest = selection.manifest
         report = selection.report
         production = None if champion is None else self._load_model(champion)
@@ -336,6 +363,7 @@ class RetrainRun:
 
         metadata = self._build_version_metadata(champion, parent_version, verdict)
         metadata["lasting"] = list(selection.lasting)
+        metadata["fresh"] = list(selection.window.fresh)  # for a rollback that cannot read the manifest
         metadata["baseline"] = describe_baseline(trained.model)
         return Draft(trained.model, selection, write_version_files, stringify_non_finite(metadata))
 
@@ -357,8 +385,6 @@ class RetrainRun:
         )
         self.phases.begin("evaluate", "comparing the versions")
         model = trained.model
-        if production is not None and not can_compare(model, production):
-            return trained, check_safety(model, None, rows.holdout, config.evaluation, is_replacement=True)
         return trained, evaluate_candidate(
             model, production, rows.holdout, rows.older, config.evaluation, history=rows.train
         )

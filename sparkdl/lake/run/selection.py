@@ -11,7 +11,7 @@ from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.manifest import Manifest, Partition, format_partition_values
+from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.window import TrainingWindow, plan_adaptive_window, plan_training_window
 from sparkdl.lake.registry.run_records import RunRecord
 from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
@@ -135,11 +135,13 @@ class Repetition:
         policy: The policy to train with.
         left_out: The partitions to skip. They take the place of `window.first`.
         learned: The partitions that the version has learned, which a surprise does not quarantine.
+        manifest: That version's manifest, if it is readable.
     """
 
     policy: Policy
     left_out: frozenset[str]
     learned: frozenset[str]
+    manifest: Manifest | None = None
 
 
 @dataclass(frozen=True)
@@ -192,6 +194,13 @@ class DataSelector:
             DataError: If there is no new data, or a check stops the run.
         """
         as_of = listing.until
+        assert self.config.lake is not None
+        if listing.null_rows and self.config.data.spec.handle_invalid != "skip":
+            name = self.config.lake.partition
+            raise DataError(
+                f"Every row must belong to a partition, but {name} is null in {listing.null_rows}. Correct these rows, "
+                f'or leave them out with lake.sql = "SELECT * FROM {{lake}} WHERE {name} IS NOT NULL".'
+            )
         ancestry = self.ancestry
         status = ancestry.status
         before = ancestry.manifest
@@ -216,7 +225,7 @@ class DataSelector:
                     continue
                 surprises = find_surprises(selection) if checks.quarantine else {}
                 if not quarantine.add_surprises(surprises, trusted=trusted):
-                    passed = window.train
+                    passed = (*window.train, *window.holdout)
                     return replace(selection, lasting=tuple(quarantine.lasting))
         finally:
             entries = quarantine.list_entries(passed)
@@ -250,16 +259,15 @@ class DataSelector:
     def _read_and_check(
         self, listing: Manifest, known: Manifest | None, window: TrainingWindow, quarantine: Quarantine
     ) -> Selection:
-        rows = self.lake.read_training_window(listing, window, info=self.ancestry.info)
+        ancestry = self.ancestry
+        repeated = None if ancestry.repetition is None else ancestry.repetition.manifest
+        earlier = filter(None, (ancestry.manifest, ancestry.production_manifest, repeated))
+        listing = replace(listing, earlier=tuple(earlier))
+        rows = self.lake.read_training_window(listing, window, info=ancestry.info)
         self.phases.begin("check", "checking the new rows")
         listing = self.lake.verify_row_counts(quarantine.add_sought_rows(listing), window, rows)
         report = self.lake.check_data_quality(rows, window, self.ancestry.statistics)
         warnings = [*window.partition_warnings, *report.warnings]
-        if known is not None and (learned := quarantine.excluded & {*known.partition_values}):
-            warnings.append(
-                f"partition {min(learned)} is excluded, but the production version was already trained on it. Use "
-                "--from-scratch to undo that."
-            )
         self.record["window"] = {"plan": str(window)} | _count_window_partitions(window)
         self.record["rows"] = sum(report.rows.get(value, 0) for value in window.fresh)
         drift = {"drift": dict(report.drift), "drifted": [*report.moved]}
@@ -269,12 +277,6 @@ class DataSelector:
         lost = listing.find_losses(parent, self.lake.hash_rewritten_partitions(listing, parent))
         manifest = trained.with_partitions(listing.with_row_counts(report.rows), window.train, losses=lost)
         rewritten = tuple(value for value in window.changes.changed if value in lost and value in window.fresh)
-        spec = self.config.data.spec
-        if rewritten and spec.label_columns and not spec.key and self.config.evaluation.holdout_fraction:
-            warnings.append(
-                f"the held-out rows of {format_partition_values(rewritten)} may now include trained rows, because a "
-                "corrected label or feature changes a row's hash. Set data.key to the columns that identify a row."
-            )
         return Selection(listing, manifest, window, rows, report, frozenset(quarantine.skipped), rewritten=rewritten)
 
 

@@ -217,6 +217,8 @@ def plan_checkpoints(
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
     data = manifest.to_json() | {"version": None}
     del data["file_ids"]  # the digests cover them, and earlier releases stored none
+    if not data["splits"]:  # no rows are held out, as in the checkpoints of earlier releases
+        del data["splits"]
     identity = json.dumps([parent_version and parent_version.name, data, settings], sort_keys=True, default=str)
     folder = posixpath.join(registry.root, WORK)
     digest = _hash_identity(identity)

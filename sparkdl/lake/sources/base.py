@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timezone
@@ -17,8 +16,6 @@ from sparkdl.data.tables.scans import LakeFile, sum_file_row_counts
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 from sparkdl.storage.pinning import blame_other_writers, build_conflict
-
-log = logging.getLogger(__name__)
 
 
 class LakeSource(Protocol):
@@ -110,7 +107,6 @@ def group_by_partition(
     values_by_text = {}
     for text, file in files:
         if text is None:
-            log.warning("Skipping %s, because its %s is null", file.name, lake.partition)
             continue
         if text not in values_by_text:
             value = normalize_partition_value(
@@ -142,6 +138,11 @@ def build_listing(
         for value, files in groups.items()
     )
     return Manifest(kind, lake.type, partitions, lake.since, until, version, has_all_files=has_all_files)
+
+
+def name_null_rows(files: Iterable[tuple[str | None, LakeFile]]) -> str:
+    """Name the first file that has rows and a null partition value, for `Manifest.null_rows`."""
+    return next((file.name for value, file in files if value is None and sum_file_row_counts([file]) != 0), "")
 
 
 def select_unchanged_files(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
@@ -24,7 +25,7 @@ from sparkdl.data.spark.schema_merge import read_merged
 from sparkdl.data.tables.scans import LakeFile
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import build_listing, group_by_partition, select_unchanged_files
+from sparkdl.lake.sources.base import build_listing, group_by_partition, name_null_rows, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.lake.sources.listing import BINARY_FORMATS, list_files, verify_files
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
@@ -69,7 +70,9 @@ class FileSource:
         self._pinned = set[LakeFile]()
 
     def list_partitions(self, until: str) -> Manifest:
-        return build_listing("files", self._lake, until, self.group_files(until))
+        listing = build_listing("files", self._lake, until, self.group_files(until))
+        files = ((folders[self._lake.partition], file) for folders, file in self._list_files())
+        return replace(listing, null_rows=name_null_rows(files))
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
@@ -82,7 +85,7 @@ class FileSource:
         files = self._list_files()
         if files and all(self._lake.partition in folders for folders, _ in files):
             listed = [file for members in self.group_files(manifest.until).values() for file in members]
-            return self._read_files(listed)
+            return self._read_files(listed + [file for folders, file in files if folders[self._lake.partition] is None])
         return self._read_files([file for _, file in files])
 
     def open_files(

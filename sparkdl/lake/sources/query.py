@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 import re
 from collections.abc import Collection
 from contextlib import ExitStack
@@ -30,8 +29,6 @@ from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
 from sparkdl.spark_settings import read_setting
 from sparkdl.storage.pinning import build_conflict
-
-log = logging.getLogger(__name__)
 
 FIRST = {"date": "0001-01-01", "timestamp": "0001-01-01 00:00:00", "int": str(1 - 2**63), "string": ""}
 
@@ -88,7 +85,7 @@ class QuerySource:
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
         self.close()
         with guard_reads(self._base):  # the query's result is cached from here on
-            return replace(seen, partitions=self._summarize_partitions(self._select_rows_with_cache(seen)))
+            return self._summarize_partitions(seen, self._select_rows_with_cache(seen))
 
     def verify_reads(self, failure: str = "") -> None:
         """Raise ConflictError if the partitions that were read since the last call have changed.
@@ -116,7 +113,7 @@ class QuerySource:
 
         def summarize() -> dict[str, Partition]:
             with guard_reads(self):
-                return {p.value: p for p in replace(limits, partitions=self._summarize_partitions(df)).partitions}
+                return {p.value: p for p in self._summarize_partitions(limits, df).partitions}
 
         current = summarize()
         # The hashes of a view with a column such as current_timestamp() differ in every query.
@@ -129,7 +126,7 @@ class QuerySource:
             if now.digest != before.digest and has_stable_hashes():
                 raise build_conflict(name, f"partition {value} was rewritten")
 
-    def _summarize_partitions(self, df: DataFrame) -> tuple[Partition, ...]:
+    def _summarize_partitions(self, limits: Manifest, df: DataFrame) -> Manifest:
         lake = self._lake
         aggregation = df.groupBy(self._cast_partition_column(df).cast("string").alias("value")).agg(
             F.count("*").alias("rows"),
@@ -137,16 +134,17 @@ class QuerySource:
             F.max(quote_column(lake.partition).cast("string")).alias("raw_value"),
         )
         partitions = []
+        null_rows = ""
         with translate_spark_errors():
             summaries = aggregation.collect()
         for row in summaries:
             if row["value"] is not None:
                 partitions.append(Partition(row["value"], f"{row['rows']} {row['hashes']}", rows=row["rows"]))
             elif row["raw_value"] is None:
-                log.warning("Skipping %s rows, because their %s is null", f"{row['rows']:,}", lake.partition)
+                null_rows = f"{row['rows']:,} of the rows"
             else:
                 normalize_partition_value(row["raw_value"], lake.type, f"a value of the column {lake.partition}")
-        return tuple(partitions)
+        return replace(limits, partitions=tuple(partitions), null_rows=null_rows)
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         df = self._select_rows_with_cache(manifest)

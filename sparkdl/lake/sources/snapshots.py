@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Protocol
 
@@ -18,7 +19,7 @@ from sparkdl.data.tables.options import to_text_options
 from sparkdl.data.tables.scans import LakeFile, Scannable, reraise_as_data_error, sum_file_row_counts
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import build_listing, group_by_partition, select_unchanged_files
+from sparkdl.lake.sources.base import build_listing, group_by_partition, name_null_rows, select_unchanged_files
 from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.storage.pinning import require_unchanged
 
@@ -63,7 +64,8 @@ class SnapshotSource:
             )
         groups = group_by_partition(lake, until, snapshot.files)
         filled = {value: files for value, files in groups.items() if sum_file_row_counts(files) != 0}
-        return build_listing(lake.format, lake, until, filled, snapshot.version)
+        listing = build_listing(lake.format, lake, until, filled, snapshot.version)
+        return replace(listing, null_rows=name_null_rows(snapshot.files))
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
@@ -82,7 +84,7 @@ class SnapshotSource:
         files = [file for _, file in snapshot.files]
         # Spark cannot push filters into these scans, so prune here. SQL compares timestamps in its own time zone.
         if snapshot.partitioned and not pa.types.is_timestamp(snapshot.schema.field(lake.partition).type):
-            groups = group_by_partition(lake, manifest.until, [pair for pair in snapshot.files if pair[0] is not None])
+            groups = group_by_partition(lake, manifest.until, snapshot.files)
             files = [file for value, file in snapshot.files if value is None]
             files += [file for group in groups.values() for file in group]
         return self._read_snapshot_files(snapshot, files, to_spark_schema(snapshot.schema, None))

@@ -69,6 +69,6 @@ def find_ruined_labels(
         if expected >= MIN_EXPECTED_LABELS and own.present < MIN_PRESENT * expected:
             reasons[value] = f"{count - own.present:,} of its {count:,} rows have no label"
         elif own.low not in accepted and has_implausibly_equal_labels(own, usual):
-            label = f"{own.low:g}" if isinstance(own.low, float) else repr(own.low)
+            label = f"{own.low:g}" if isinstance(own.low, float) else "equal"  # the registry stores no text of a row
             reasons[value] = f"all of its {own.present:,} labels are {label}"
     return reasons

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -142,19 +143,34 @@ class Quarantine:
         return self._add(reasons)
 
     def add_surprises(self, reasons: Mapping[str, str], *, trusted: Collection[str] = ()) -> bool:
-        """Quarantine surprising partitions unless they are `trusted` or the surprise lasts. Return whether any is."""
+        """Quarantine surprises unless they are `trusted`, last or recur. Return whether `skipped` changed."""
         stretches = self._group_consecutive({*self._select_undecided(reasons), *self._changing})
         lasts = (values for values in stretches if len(values) >= LASTING_PARTITIONS or self._changing & {*values})
         self.lasting = [value for values in lasts for value in values if value in reasons]
-        learned = {*self.lasting, *trusted}
-        return self._add({value: reason for value, reason in reasons.items() if value not in learned})
+        recurring = self._find_recurring(reasons)
+        released = recurring & self._earlier.keys() - self._reopened
+        self._reopened |= released
+        learned = {*self.lasting, *recurring, *trusted}
+        return self._add({value: reason for value, reason in reasons.items() if value not in learned}) or bool(released)
+
+    def _find_recurring(self, reasons: Mapping[str, str]) -> set[str]:
+        """Find the partitions in which one kind of finding occurs three times at equal intervals, as on Sundays."""
+        positions = {value: i for i, value in enumerate(self._listing.partition_values)}
+        findings = {value: entry.reason for value, entry in self._earlier.items() if not entry.version} | {**reasons}
+        kinds = {positions[v]: re.sub(r"[-\d.,]", "", reason) for v, reason in findings.items() if v in positions}
+        recurring = set[int]()
+        for last in (positions[value] for value in reasons):
+            for middle in (i for i in kinds if i < last):
+                if kinds[last] == kinds[middle] == kinds.get(2 * middle - last):
+                    recurring |= {2 * middle - last, middle, last}
+        return {value for value, position in positions.items() if position in recurring}
 
     def list_warnings(self) -> list[str]:
         """Describe this run's findings, and what the user can do about them."""
         advice = "Rewrite it, or list it in checks.accept or checks.exclude."
         warnings = [f"partition {value} is quarantined: {reason}. {advice}" for value, reason in self.found.items()]
         if self.lasting:
-            warnings.append(f"partition {self.lasting[-1]} continues a lasting change of the labels, which is learned.")
+            warnings.append(f"partition {self.lasting[-1]} continues a lasting change, which is learned.")
         if held := self.held:
             warnings.append(
                 f"a rollback keeps out the rows of {format_partition_values(held)}. Release them with `sparkdl "

@@ -1,9 +1,10 @@
-"""Finding new partitions whose labels no longer relate to a model's predictions, such as after a wrong join."""
+"""Finding new partitions that contradict the others, such as after a wrong join or a change of unit."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -11,15 +12,26 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.lake.formatting import format_number
-from sparkdl.lake.partitions.rows import split_by_partition
+from sparkdl.data import DataSpec
+from sparkdl.errors import DataError
+from sparkdl.lake.validation._columns import (
+    MIN_ROWS,
+    MOST,
+    describe_factor,
+    describe_odd_numbers,
+    has_unseen_categories,
+    is_negated,
+    measure_rescaling,
+    read_present_values,
+)
+from sparkdl.lake.validation.statistics import ColumnNamesByType
 from sparkdl.tasks.base import rank_values
 
-MIN_ROWS = 20
 KEPT_CORRELATION = 0.25  # a partition with more than this share of the usual correlation is never a surprise
 EMERGING_FACTOR = 3.0  # by which the share of a class has grown, so that the model may not have learned it yet
 DAILY_VARIATION = 0.1  # of the correlation between sound partitions, beyond its sampling error
-SCALE_LIMITS = (1 / 50, 8.0)  # of the labels, relative to the usual ones; real collapses are deeper than real surges
+LABEL_FACTOR = 1.6  # by which the scale of the labels must differ from that of the most similar partition
+MIN_PARTITIONS = 5  # for a comparison of new partitions with each other
 
 
 class _Scored(NamedTuple):
@@ -29,36 +41,131 @@ class _Scored(NamedTuple):
     targets: Array
 
 
-def find_surprises(model: TrainedModel, new: pa.Table, usual: pa.Table) -> dict[str, str]:
-    """Return the reason for each partition of `new` that contradicts how the model behaves on `usual`.
+class _Sample(NamedTuple):
+    """A partition's sampled row count, the values that each column has in them, and their scores."""
 
-    The model must not have been trained on either table. A higher loss alone is no surprise, because drift causes it.
+    rows: int
+    columns: Mapping[str, Array]
+    scored: _Scored | None
+
+
+@dataclass(frozen=True)
+class SurpriseFinder:
+    """Compares samples of partitions. Without a `model`, it does not test how the labels relate to the features.
+
+    `ranges` is `checks.ranges`, within which a feature's values are never a surprise.
     """
-    reference = [scored for rows in split_by_partition(usual).values() if (scored := _score(model, rows))]
-    reference_rows = sum(len(scored.targets) - 1 for scored in reference)
-    if reference_rows < MIN_ROWS:
-        return {}
-    typical = _correlate(reference)
-    lowest = typical - DAILY_VARIATION - 2 / math.sqrt(reference_rows)
-    reasons = {}
-    for value, rows in split_by_partition(new).items():
-        scored = _score(model, rows)
-        if scored is None or len(scored.targets) < MIN_ROWS or not np.ptp(scored.targets, axis=0).any():
-            continue
-        if model._task.is_classification:
-            scored = _drop_emerging_classes(scored, reference)
-        found = _correlate([scored])
-        if lowest > 0 and found < min(KEPT_CORRELATION * lowest, lowest - 3 / math.sqrt(len(scored.targets))):
-            reasons[value] = f"its labels correlate with the predictions by {found:.2f}, instead of {typical:.2f}"
-        elif not model._task.is_classification and (factor := _measure_rescaling(scored, reference)) is not None:
-            reasons[value] = f"its labels are {format_number(factor, 2)} times as large as usual"
-    return reasons
+
+    spec: DataSpec
+    kinds: ColumnNamesByType
+    ranges: Mapping[str, tuple[float, float]]
+    model: TrainedModel | None
+
+    def find(
+        self, new: Mapping[str, pa.Table], learned: Sequence[pa.Table], held_out: Sequence[pa.Table]
+    ) -> dict[str, str]:
+        """Return the reason for each `new` partition that is unlike all `learned` ones, or else all other new ones.
+
+        Partitions are ordered oldest first. `held_out` has rows of the learned ones that the model was not trained on.
+        A higher loss alone is no surprise, because drift causes it.
+        """
+        samples = {value: self._summarize(rows) for value, rows in new.items() if len(rows) >= MIN_ROWS}
+        usual = [self._summarize(rows) for rows in learned if len(rows) >= MIN_ROWS]
+        unseen = [scored for rows in held_out if self.model and (scored := _score(self.model, rows))]
+        is_first = not usual
+        if is_first and len(samples) < MIN_PARTITIONS:
+            return {}
+        reasons = {}
+        for value, sample in samples.items():
+            others = [other for other in samples.values() if other is not sample] if is_first else usual
+            if reason := next(self._iter_reasons(sample, others, unseen), None):
+                reasons[value] = reason
+            else:  # a gradual change is measured from the partition before
+                usual.append(sample)
+        return reasons
+
+    def _summarize(self, rows: pa.Table) -> _Sample:
+        columns = {}
+        for name in (name for names in self.kinds for name in names if name in rows.column_names):
+            values = read_present_values(rows[name], self.spec.missing, name in self.kinds.numbers)
+            columns[name] = (values.is_valid() if name in self.kinds.others else values).to_numpy()
+        return _Sample(len(rows), columns, _score(self.model, rows) if self.model else None)
+
+    def _iter_reasons(self, new: _Sample, usual: Sequence[_Sample], unseen: Sequence[_Scored]) -> Iterator[str]:
+        """Yield a partition's findings. The registry stores them, so they quote none of its values."""
+        for name in (name for name in new.columns if name not in self.spec.label_columns):
+            values = new.columns[name]
+            others = [sample.columns[name] for sample in usual]
+            expected = new.rows * min(len(sample.columns[name]) / sample.rows for sample in usual)
+            low, high = self.ranges.get(name, (math.inf, -math.inf))
+            is_unexpected = name in self.kinds.numbers and len(values) and not low <= np.median(values) <= high
+            if expected >= MIN_ROWS and len(values) <= (1 - MOST) * expected:
+                yield f"{name} is missing in {1 - len(values) / new.rows:.0%} of its rows"
+            elif name in self.kinds.categories and has_unseen_categories(values, others):
+                yield f"nearly all of its values of {name} are unseen"
+            elif is_unexpected and (text := describe_odd_numbers(values, others)):
+                yield f"its values of {name} {text}"
+        yield from self._iter_label_reasons(new, usual, unseen)
+
+    def _iter_label_reasons(self, new: _Sample, usual: Sequence[_Sample], unseen: Sequence[_Scored]) -> Iterator[str]:
+        reference = [sample.scored for sample in usual if sample.scored]
+        if self.model and new.scored and reference:
+            scored = _drop_emerging_classes(new.scored, reference) if self.model._task.is_classification else new.scored
+            if reason := _describe_lost_correlation(scored, reference, unseen):
+                yield reason
+            elif self.model._task.is_classification and _has_swapped_classes(new.scored, reference):
+                yield "its labels are the opposite of the predicted classes"
+        for name in (name for name in self.spec.label_columns if name in self.kinds.numbers):
+            values, *others = (sample.columns[name] for sample in (new, *usual))
+            if new.scored and reference:
+                pairs = [(each.targets, each.predictions) for each in (new.scored, *reference)]
+                factor = measure_rescaling(pairs[0], pairs[1:], LABEL_FACTOR)
+            else:
+                factor = measure_rescaling((values, None), [(y, None) for y in others], LABEL_FACTOR)
+            if factor:
+                yield f"its labels {describe_factor(factor)}"
+            elif not new.scored and (text := describe_odd_numbers(values, others)):
+                yield f"its labels {text}"
+            elif not new.scored and is_negated(values, others):
+                yield "its labels have the opposite sign"
+
+
+def _describe_lost_correlation(new: _Scored, learned: Sequence[_Scored], unseen: Sequence[_Scored]) -> str | None:
+    """Return a reason if the labels contradict the predictions, or have lost their relation to them."""
+    count = len(new.targets)
+    if count < MIN_ROWS or not np.ptp(new.targets, axis=0).any():
+        return None
+    found = _correlate([new])
+    if found > min(_correlate([scored]) for scored in learned) - DAILY_VARIATION:
+        return None
+    typical = _correlate(learned)
+    is_reversed = found < min(-2 / math.sqrt(count), -typical / 2, typical - 4 / math.sqrt(count)) and typical > 0
+    is_lost = False
+    # Overfitting inflates the correlation of the learned rows, so only held-out ones can show that it was lost.
+    if (unseen_rows := sum(len(scored.targets) - 1 for scored in unseen)) >= MIN_ROWS:
+        lowest = _correlate(unseen) - DAILY_VARIATION - 2 / math.sqrt(unseen_rows)
+        is_lost = lowest > 0 and found < min(KEPT_CORRELATION * lowest, lowest - 3 / math.sqrt(count))
+    reason = f"its labels correlate with the predictions by {found:.2f}, instead of {typical:.2f}"
+    return reason if is_reversed or is_lost else None
+
+
+def _has_swapped_classes(new: _Scored, learned: Sequence[_Scored]) -> bool:
+    """Return whether two classes are swapped, which unequal shares show in fewer rows than the correlation needs."""
+    if new.targets.shape[1] > 2 or _correlate([new]) >= 0:
+        return False
+    # The slope of the labels on the predictions, around one half, is 1 if they are calibrated, and -1 after a swap.
+    margins = [[2 * values[:, -1] - 1 for values in scored] for scored in (new, *learned)]
+    slope, *usual = (float(p @ y / max(p @ p, 1e-9)) for p, y in margins)
+    return slope < min(-0.5, min(usual) - 0.5, -2 / max(float(np.linalg.norm(margins[0][0])), 1e-9))
 
 
 def _score(model: TrainedModel, table: pa.Table) -> _Scored | None:
     """Predict the rows that have a known label. Return None if there are none, or labels and outputs do not pair up."""
     scorer = model._scorer
-    encoded = scorer.convert_labelled_batch_to_arrays(table.combine_chunks().to_batches()[0])
+    try:
+        encoded = scorer.convert_labelled_batch_to_arrays(table.combine_chunks().to_batches()[0])
+    except DataError:  # training reports these rows, or starts from scratch for them
+        return None
     if encoded is None:
         return None
     y, is_known = scorer._task.encode_targets(encoded.rows.y, scorer.data)
@@ -94,12 +201,3 @@ def _correlate(partitions: Sequence[_Scored]) -> float:
 
 def _center_ranks(values: Array) -> Array:
     return np.column_stack([rank_values(column) for column in values.T]) / len(values) - 0.5
-
-
-def _measure_rescaling(new: _Scored, reference: Sequence[_Scored]) -> float | None:
-    """Return the factor by which the labels have changed scale, if it is extreme and the model did not predict it."""
-    size, predicted = (np.quantile(np.abs(values), 0.75) for values in (new.targets, new.predictions))
-    usual = np.quantile(np.abs(np.concatenate([scored.targets for scored in reference])), 0.75)
-    low, high = SCALE_LIMITS
-    is_extreme = size > high * max(usual, predicted) or 0 < size < low * min(usual, predicted)
-    return float(size / usual) if usual and is_extreme else None

@@ -171,10 +171,17 @@ def test_a_damaged_version_can_be_rolled_back_and_does_not_bring_back_a_withdraw
     job.registry.rollback()
     assert "Version 000002 has no readable manifest" in caplog.text
     job.run(4)
+    assert job.list_learned() == [1, 2, 4]
     job.run(5)
     job.registry.rollback()
     Path(job.registry.version(3).folder, "version.json").write_text("{")
     assert job.registry.get_production_version().name == "000001"
+
+
+def test_a_rollback_to_a_version_without_a_manifest_holds_the_later_partitions(job):
+    Path(job.registry.version(1).folder, "manifest.json").write_text("{")
+    job.registry.rollback()
+    assert [entry.partition for entry in job.registry.read_status().quarantine] == ["3"]
 
 
 def test_a_version_from_scratch_is_rolled_back_to_the_one_it_replaced(job):

@@ -19,7 +19,7 @@ FAULTS = {
     "all of its 300 labels are 0": lambda y: 0 * y,
     "300 of its 300 rows have no label": lambda y: np.nan * y,
     "its labels correlate with the predictions by": np.random.default_rng(0).permutation,
-    "its labels are 103 times as large as usual": lambda y: 100 * y,
+    "its labels are 100 times larger than usual": lambda y: 100 * y,
 }
 LINEAR = {"model": {"name": None, "bags": None, "layers": [{"kind": "dense", "units": 1}]}, "training": {"epochs": 1}}
 
@@ -58,6 +58,39 @@ def test_a_lasting_change_is_learned_with_its_first_partitions(tmp_path):
     assert [result.decision for result in results] == ["quarantined", "quarantined", "promoted", "promoted"]
     assert (results[2].record["window"]["fresh"], list_quarantined(results[2])) == (3, [])
     assert nights.measure(spoil(99, lambda y: 20 - y)) < 2  # it was 20
+
+
+@pytest.mark.parametrize("policy", ["adaptive", "holdout"])
+@pytest.mark.parametrize("factor", [3, -1])
+@pytest.mark.long
+def test_an_odd_day_of_20_rows_is_held_until_the_next_two_agree(tmp_path, policy, factor):
+    tables = {day: line(day, 20, offset=0) for day in range(1, 12)}
+    tables |= {day: tables[day].set_column(2, "y", [factor * tables[day]["y"].to_numpy()]) for day in (9, 10, 11)}
+    nights = Nights(
+        tmp_path, tables, window={"policy": policy}, optimizer={"name": "adam", "lr": 0.1}, model=LINEAR["model"]
+    )
+    nights.run(8, training={"epochs": 30, "batch_size": 20})
+    results = [nights.run(day, training={"epochs": 1}) for day in (9, 10, 11)]
+    assert [list_quarantined(result) for result in results] == [["9"], ["9", "10"], []]
+    assert [result.decision for result in results[:2]] == ["quarantined"] * 2
+
+
+@pytest.mark.long
+def test_the_third_odd_day_at_equal_intervals_releases_all_three(tmp_path):
+    tables = {day: spoil(day, lambda y: y / 10) if day in (3, 6, 9) else line(day) for day in range(1, 13)}
+    tables[12] = spoil(12, lambda y: y / 10)
+    nights = Nights(tmp_path, tables, evaluation={"margin": 100.0}, **LINEAR)
+    assert [list_quarantined(nights.run(day)) for day in (2, 4, 7, 9, 12)] == [[], ["3"], ["3", "6"], [], []]
+
+
+@pytest.mark.parametrize("change", ["exclude", "rewrite"])
+def test_rows_that_are_no_longer_valid_are_unlearned_from_scratch(tmp_path, change):
+    nights = Nights(tmp_path, {day: line(day, 60) for day in (1, 2, 3)}, **LINEAR)
+    nights.run(2)
+    if change == "rewrite":
+        nights.lake |= {day: line(day, 60, offset=11) for day in (1, 2)}
+    record = nights.run(3, checks={"exclude": [1] if change == "exclude" else []}).record
+    assert (record["parent"], record["replaces"]) == (None, "000001")
 
 
 @pytest.mark.long
@@ -111,6 +144,12 @@ def test_wrong_partition_lists_are_refused(tmp_path, checks, message):
 def test_a_day_without_a_rare_class_is_not_ruined(positives, is_ruined):
     usual = CategoryCounts({"no": 10_000 - positives, "yes": positives}, 0)
     assert bool(find_ruined_labels({"1": 500}, {"1": PartitionLabels(500, "no", "no")}, usual, ())) == is_ruined
+
+
+def test_a_reason_quotes_no_label():
+    usual = CategoryCounts({"no": 500, "yes": 500}, 0)
+    reasons = find_ruined_labels({"1": 50}, {"1": PartitionLabels(50, "Ada", "Ada")}, usual, ())
+    assert reasons == {"1": "all of its 50 labels are equal"}
 
 
 @pytest.mark.parametrize(("rows", "is_ruined"), [(1, False), (3, False), (50, True)])
