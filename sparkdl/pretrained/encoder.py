@@ -462,7 +462,8 @@ def publish_model(path: str, contents: Mapping[str, bytes], overwrite: bool) -> 
     marker = ADAPTER_CONFIG if ADAPTER_CONFIG in contents else CONFIG
     Location(files, path).require_outside_tables()
     recover(files, path)
-    is_export = _describes_model(files, f"{path}/{marker}")
+    weights = next(name for name in contents if name.endswith(WEIGHTS) and "/" not in name)
+    is_export = files.exists(f"{path}/{weights}") and _describes_model(files, f"{path}/{marker}")
     if files.exists(path) and not (overwrite and (is_export or not Location(files, path).contents)):
         raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 ACL_ATTRIBUTES = ("system.posix_acl_access", "system.posix_acl_default")
 
@@ -33,6 +34,37 @@ class Access(NamedTuple):
         """
         writers = self.mode & 0o022
         return self._replace(mode=self.mode & stat.S_ISGID | 0o700 | writers << 1 | writers | writers >> 1)
+
+
+@runtime_checkable
+class HasAccess(Protocol):
+    """A file system whose paths have permissions, and can be mounted. Object stores have neither."""
+
+    def read_access(self, path: str) -> Access:
+        """Return the permissions of a file or folder."""
+
+    def set_access(self, path: str, access: Access) -> None:
+        """Give a file or folder these permissions, as far as this account and the file system allow."""
+
+    def is_fixed(self, path: str) -> bool:
+        """Return whether a path must stay in place, so that only its contents can be replaced."""
+
+
+def copy_access(files: object, source: str, target: str) -> None:
+    """Give `target` the permissions of `source`, if their file system has permissions."""
+    if isinstance(files, HasAccess):
+        files.set_access(target, files.read_access(source))
+
+
+def intersect(files: Sequence[Access], folders: Iterable[Access]) -> Access:
+    """Return permissions that admit only those who could read all of these files, and enter all of these folders."""
+    first = files[0]
+    mode = first.mode
+    for access in (*files, *(folder._replace(mode=(folder.mode & 0o111) * 7) for folder in folders)):
+        mode &= access.mode if access.group == first.group else limit_group(access.mode)
+    if any(access.acl != first.acl for access in files):
+        return first._replace(mode=limit_group(mode), acl=None)
+    return first._replace(mode=mode)
 
 
 def read_local_access(path: str) -> Access:

@@ -16,6 +16,7 @@ import json
 import posixpath
 import re
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from typing import Any
 
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ConflictError
+from sparkdl.storage.access import Access, HasAccess, copy_access, intersect
 from sparkdl.storage.files import (
     INCOMPLETE,
     FileInfo,
@@ -40,6 +42,7 @@ from sparkdl.storage.pinning import build_conflict, is_visible, pin_files, pin_r
 
 INTENT = "intent.json"
 ADDED = "added.json"
+FLAG = ".commit"  # an empty folder beside the staging folder, which shows the intent to all readers
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,10 @@ class Staging:
     def has_intent(self) -> bool:
         """Return whether a commit has begun and not ended."""
         return self.files.exists(f"{self.folder}/{INTENT}")
+
+    def may_have_intent(self) -> bool:
+        """Do what `has_intent` does, for an account that may not enter the staging folder."""
+        return self.files.exists(self.folder + FLAG) if isinstance(self.files, HasAccess) else self.has_intent()
 
     def list_replaced(self) -> list[str]:
         """Return the paths that an unfinished commit moves to the backup."""
@@ -109,7 +116,7 @@ class Staging:
         if old == added.keys() == {""} and self._replace_local_file():
             return
         try:
-            self._write_record(INTENT, {"old": outgoing})
+            self._begin({"old": outgoing})
             self._move(outgoing, self.path, self.backup)
             if pinned is not None and outgoing:  # a folder may have gained a file since the check
                 expected = {name: pinned[name].size for name in old if name in pinned}
@@ -123,19 +130,21 @@ class Staging:
         except BaseException:
             self._undo(is_late=False)
             raise
-        self.files.delete(f"{self.folder}/{INTENT}")
+        self._end()
 
     def settle(self) -> None:
         """Finish or undo the commit of a stopped job, if it had begun. The caller holds the output's lock.
 
         Raises:
             ConflictError: If a file that must be restored has been written again since.
+            OSError: If this account may not enter the staging folder.
         """
+        list_folder(self.files, self.folder)  # a forbidden folder would seem to have no intent
         added = self._read_record(ADDED)
         if added and all(self._get_size(name) == size for name, size in added["sizes"].items()):
             for folder in _list_ancestors(added["sizes"]):
                 self.files.delete(_join(self.path, folder, INCOMPLETE))
-            self.files.delete(f"{self.folder}/{INTENT}")
+            self._end()
         else:
             self._undo(is_late=True)
 
@@ -154,28 +163,42 @@ class Staging:
         fixed = _list_ancestors([*kept, *scopes])
         emptied = old | _list_ancestors(old)
         fixed |= {name for name in set(scopes) - emptied if self.files.exists(_join(self.path, name))}
-        if old - {""} and hasattr(self.files, "read_access"):
+        if old - {""} and isinstance(self.files, HasAccess):
             own, other = map(self.files.read_access, (self.folder, self.path))
             if (own.owner, own.group) != (other.owner, other.group) or not other.mode & 0o200:
                 fixed.add("")  # a new folder could not take over these permissions
         return fixed
 
     def _pass_on_access(self, added: Collection[str], old: set[str], fixed: set[str]) -> None:
-        """Give each new path the permissions of the path that it replaces, or else of a replaced file beside it."""
-        if not (old and hasattr(self.files, "read_access") and hasattr(self.files, "set_access")):
+        """Give each new path the permissions of the path that it replaces, or else of the nearest replaced rows."""
+        files = self.files
+        if not (old and isinstance(files, HasAccess)):
             return
-        read_access = cache(self.files.read_access)
-        old_folders = _list_ancestors(old)
-        neighbors = {posixpath.dirname(name): name for name in sorted(old, key=is_visible)}
+        read_access = cache(lambda name: files.read_access(_join(self.path, name)))
+        below = defaultdict[str, list[str]](list)
+        for name in sorted(old, key=is_visible, reverse=True):
+            for folder in _list_parents(name):
+                if is_visible(name) or not below[folder]:
+                    below[folder].append(name)
+
+        @cache
+        def find_strictest(folder: str) -> Access:
+            depth = len(_list_parents(_join(folder, "file")))
+            between = {parent for name in below[folder] for parent in _list_parents(name)[depth:]}
+            return intersect([*map(read_access, below[folder])], map(read_access, between))
+
         for name in {*added, *_list_ancestors(added)} - fixed:
-            like = name if name in old or name in old_folders else neighbors.get(posixpath.dirname(name))
-            if like is None or (like != name and name not in added):
-                continue
+            nearest = next((folder for folder in reversed(_list_parents(name)) if folder in below), None)
             with suppress(FileNotFoundError):  # a broken link, or a conflict that the commit reports
-                access = read_access(_join(self.path, like))
-                if (name in added) != (like in old):
-                    access = access.for_file() if name in added else access.for_folder()
-                self.files.set_access(_join(self.draft, name), access)
+                if name in old:
+                    access = read_access(name) if name in added else read_access(name).for_folder()
+                elif name in below:
+                    access = read_access(name).for_file() if name in added else read_access(name)
+                elif name in added and nearest is not None:
+                    access = find_strictest(nearest)
+                else:
+                    continue
+                files.set_access(_join(self.draft, name), access)
 
     def _replace_local_file(self) -> bool:
         """Replace a local file without moving it away first. Return False if the file system cannot do that."""
@@ -185,12 +208,12 @@ class Staging:
             return try_replace_file(self.draft, self.path)
         shutil.copyfile(self.path, self.backup)
         try:
-            self._write_record(INTENT, {"old": [], "is_mounted": True})
+            self._begin({"old": [], "is_mounted": True})
             shutil.copyfile(self.draft, self.path)
         except BaseException:
             self._undo(is_late=False)
             raise
-        self.files.delete(f"{self.folder}/{INTENT}")
+        self._end()
         return True
 
     def _move(self, names: Iterable[str], source: str, target: str) -> None:
@@ -210,7 +233,10 @@ class Staging:
         self.files.delete(f"{self.folder}/{ADDED}")
         for name in reversed(self.list_replaced()):
             self._restore(name, is_late)
-        self.files.delete(f"{self.folder}/{INTENT}")
+        for name in [*list_paths(self.files, self.backup)] if self.has_intent() else ():  # renamed by a user
+            if not name.endswith(("/", INCOMPLETE)):
+                self._restore(name, is_late)
+        self._end()
 
     def _remove_added(self, paths: Sequence[str], sizes: Mapping[str, int]) -> None:
         """Delete the draft's files from the output, unless another writer has replaced them."""
@@ -235,6 +261,7 @@ class Staging:
         elif (is_file := _is_file(self.files, saved)) != _is_file(self.files, target):
             raise self._build_restore_error(name)
         elif not is_file:
+            copy_access(self.files, saved, target)
             for entry in set(list_folder(self.files, saved)) - {INCOMPLETE}:
                 self._restore(_join(name, entry), is_late)
             self.files.delete(f"{target}/{INCOMPLETE}")
@@ -249,7 +276,7 @@ class Staging:
     def _build_restore_error(self, name: str) -> ConflictError:
         return ConflictError(
             f"A stopped job had moved {redact(_join(self.path, name))} to {redact(_join(self.backup, name))}. That "
-            "copy cannot be restored, because the path has been written since. Rename or delete one of the two, and "
+            "copy cannot be restored, because the path has been written since. Rename the file at the first path, and "
             "run the job again."
         )
 
@@ -259,6 +286,15 @@ class Staging:
     def _get_size(self, name: str) -> int | None:
         path = _join(self.path, name)
         return self.files.size(path) if _is_file(self.files, path) else None
+
+    def _begin(self, intent: Mapping[str, Any]) -> None:
+        self.files.mkdirs(self.folder + FLAG)
+        self._write_record(INTENT, intent)
+
+    def _end(self) -> None:
+        self.files.delete(f"{self.folder}/{INTENT}")
+        if isinstance(self.files, HasAccess):
+            self.files.delete(self.folder + FLAG)
 
     def _write_record(self, name: str, record: Mapping[str, Any]) -> None:
         self.files.write_bytes(f"{self.folder}/{name}", json.dumps(record).encode())

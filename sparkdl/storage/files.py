@@ -377,7 +377,7 @@ def list_folder(files: Files, path: str) -> list[str]:
 def list_paths(files: Files, path: str) -> Iterator[str]:
     """Yield the relative path of every file below `path`, or "" if it is a file.
 
-    Symbolic links count as files. Empty local folders are included, with a final slash.
+    Symbolic links count as files. Local folders that are empty or unreadable are included, with a final slash.
     """
     if hasattr(files, "walk"):
         with suppress(FileNotFoundError):
@@ -386,17 +386,18 @@ def list_paths(files: Files, path: str) -> Iterator[str]:
     elif os.path.isfile(path := to_local_path(path)):
         yield ""
     else:
-        for parent, folders, names in os.walk(path, onerror=_raise_unless_missing):
+        errors: list[OSError] = []
+        for parent, folders, names in os.walk(path, onerror=errors.append):
             prefix = "" if parent == path else f"{os.path.relpath(parent, path)}/"
             links = [name for name in folders if os.path.islink(os.path.join(parent, name))]
             yield from (prefix + name for name in (*names, *links))
             if prefix and not (folders or names):
                 yield prefix
-
-
-def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, FileNotFoundError):
-        raise error
+        for error in errors:
+            if isinstance(error, PermissionError) and error.filename != path:
+                yield f"{os.path.relpath(error.filename, path)}/"
+            elif not isinstance(error, FileNotFoundError):
+                raise error
 
 
 def make_temporary_path(path: str) -> str:

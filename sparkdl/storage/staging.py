@@ -15,7 +15,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 
-from sparkdl.errors import ConfigError
+from sparkdl.credentials import redact
+from sparkdl.errors import ConfigError, ConflictError
+from sparkdl.storage.access import HasAccess
 from sparkdl.storage.commit import Staging
 from sparkdl.storage.files import Files, LocalFiles, list_folder, to_local_path
 from sparkdl.storage.lock import Lock, LockHeldError
@@ -45,7 +47,9 @@ def stage_output(files: Files, path: str, *, wait: bool = False, skip_lock: bool
             f"folder inside it, such as {path}/output."
         )
     parent, name = posixpath.split(path)
-    is_inside = hasattr(files, "is_fixed") and files.is_fixed(path) and not os.path.isfile(path)
+    if isinstance(files, LocalFiles) and os.path.isdir(path) and not os.access(path, os.W_OK):
+        raise ConfigError(f"{path} cannot be written to. Fix its permissions or use another path.")
+    is_inside = isinstance(files, HasAccess) and files.is_fixed(path) and not os.path.isfile(path)
     staging = _name_staging(files, path, path, INSIDE) if is_inside else _name_staging(files, path, parent, name)
     with nullcontext() if skip_lock else _lock_output(staging, PATIENCE_S if wait else 0.0) as lock:
         remove_leftovers(files, path, held=staging)
@@ -79,13 +83,18 @@ def recover(files: Files, path: str) -> None:
     """Finish or undo a stopped commit to `path` or to its folder, so that a reader finds all of its rows.
 
     Raises:
-        ConfigError: If there is such a commit, and this account may not write there.
-        ConflictError: If a file that must be restored has been written again since.
+        ConflictError: If this account may not do that, or a file that must be restored has been written again since.
     """
     for staging in list_stagings(files, path):
-        if staging.has_intent():
-            with _lock_output(staging, PATIENCE_S):
-                staging.settle()
+        if staging.may_have_intent():
+            try:
+                with _lock_output(staging, PATIENCE_S):
+                    staging.settle()
+            except (ConfigError, OSError) as e:
+                raise ConflictError(
+                    f"{redact(staging.path)} may lack rows, because a job is replacing it or was stopped while doing "
+                    f"so, and this account cannot complete that ({e}). Wait for that job, or let its owner repeat it."
+                ) from e
 
 
 def remove_leftovers(files: Files, path: str, *, held: Staging | None = None) -> None:
@@ -94,7 +103,8 @@ def remove_leftovers(files: Files, path: str, *, held: Staging | None = None) ->
         if staging == held:
             continue
         is_held = held is not None and _get_lock_path(held) == _get_lock_path(staging)
-        with suppress(LockHeldError), nullcontext() if is_held else _lock_output(staging, 0.0):
+        harmless = (LockHeldError,) if staging.may_have_intent() else (LockHeldError, PermissionError)
+        with suppress(*harmless), nullcontext() if is_held else _lock_output(staging, 0.0):
             staging.settle()
             own_lock = f"{staging.folder}.lock"
             with Lock(files, own_lock, path) if files.exists(own_lock) else nullcontext():
@@ -117,7 +127,7 @@ def list_stagings(files: Files, path: str) -> list[Staging]:
 def create_private_folder(files: Files, folder: str, output: str) -> None:
     """Create a folder for temporary copies of an output, which only the output's writers may enter."""
     files.mkdirs(folder)
-    if hasattr(files, "read_access") and hasattr(files, "set_access"):
+    if isinstance(files, HasAccess):
         # New files inherit the output's group and default ACL from the folder.
         files.set_access(folder, files.read_access(output if files.exists(output) else folder).for_staging())
 

@@ -82,7 +82,7 @@ def require_earlier_predictions(
         raise ConfigError(
             f"{location} holds other files than predictions, such as {foreign[0]}, which writing there could delete. "
             f"Earlier predictions are part files with a column {' or '.join(map(repr, sorted(markers)))}. Choose "
-            "another output path, or delete the folder first."
+            "another output path, or move those files."
         )
 
 

@@ -84,7 +84,7 @@ def require_no_staged_rows(path: str, files: Mapping[str, FileInfo]) -> None:
         is_draft = is_hidden(own := name.rpartition("/")[2]) and detect_format([own.lstrip("._")])
         is_staged = is_draft or STAGING_FOLDER.search(name)
         if is_staged and time.time() - file.modified_ms / 1000 < STAGING_S:
-            raise build_conflict(path, f"{name} is not committed yet. If no job is writing there, delete that file")
+            raise build_conflict(path, f"{name} is not committed yet. If no job is writing there, move that file")
 
 
 def _may_match(name: str, pattern: str) -> bool:

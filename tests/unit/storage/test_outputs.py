@@ -6,7 +6,10 @@ import itertools
 import os
 import subprocess
 import sys
+import tempfile
+from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,6 +19,7 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.outputs import find_complete_folder, publish_folder, replace_rows, write_file
 from sparkdl.storage.pinning import pin_replaced_files
 from tests.support.commands import read_files
+from tests.support.other_writers import other_writer
 
 FILES = LocalFiles()
 OLD, NEW = {"a": b"old", "b": b"old"}, {"a": b"new", "b": b"new"}
@@ -197,3 +201,69 @@ def test_a_running_jobs_partitions_are_not_removed_as_leftovers(tmp_path):
         FILES.write_bytes(f"{running.draft}/day=1/part-0", b"new")
         staging.remove_leftovers(FILES, str(tmp_path))
         assert FILES.exists(running.draft)
+
+
+@pytest.mark.parametrize("private", ["day=1", "day=1/part-0"])
+def test_new_rows_are_as_private_as_any_that_they_replace(tmp_path, private):
+    for day in (1, 2):
+        FILES.write_bytes(f"{tmp_path}/out/day={day}/part-0", b"old")
+    (tmp_path / "out" / private).chmod(0o700)
+    write_rows(tmp_path / "out")
+    assert read_mode(tmp_path / "out/part-1") == 0o600
+
+
+def test_a_restored_folder_keeps_its_mode_and_the_files_that_a_user_has_renamed(tmp_path):
+    for name in ("day=1/a.csv", "renamed.csv"):
+        FILES.write_bytes(f"{tmp_path}/.out.staging-0123abcd/old/{name}", b"the only copy")
+    (tmp_path / ".out.staging-0123abcd/old/day=1").chmod(0o700)
+    FILES.write_bytes(f"{tmp_path}/.out.staging-0123abcd/intent.json", b'{"old": ["day=1", "a.csv"]}')
+    FILES.write_bytes(f"{tmp_path}/out/day=1/b.csv", b"new rows")
+    staging.remove_leftovers(FILES, str(tmp_path / "out"))
+    assert sorted(read_files(tmp_path)) == ["out/day=1/a.csv", "out/day=1/b.csv", "out/renamed.csv"]
+    assert read_mode(tmp_path / "out/day=1") == 0o700
+
+
+@pytest.fixture
+def shared_folder():
+    """A folder that every account can reach. Only root can act as another account."""
+    if os.geteuid():
+        pytest.skip("needs root")
+    with tempfile.TemporaryDirectory() as folder:
+        os.chmod(folder, 0o777)
+        yield Path(folder)
+
+
+@contextmanager
+def as_another_account():
+    os.seteuid(4321)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+@pytest.mark.long
+def test_another_account_reads_beside_a_draft_but_not_during_its_commit(shared_folder):
+    path = shared_folder / "out"
+    write_rows(path)
+
+    def read():
+        with as_another_account():
+            staging.recover(FILES, str(path))
+
+    def fail_to_read():
+        with mock.patch.object(staging, "PATIENCE_S", 0), pytest.raises(ConflictError, match="may lack rows"):
+            read()
+
+    with other_writer(fail_to_read, "after sparkdl.storage.commit:Staging._move"), replace(path) as draft:
+        FILES.write_bytes(f"{draft}/part-2", b"newer")
+        read()
+
+
+@pytest.mark.long
+def test_an_unreadable_subfolder_stays(shared_folder):
+    (shared_folder / "model/lost+found").mkdir(0o700, parents=True)
+    (shared_folder / "model").chmod(0o777)
+    with as_another_account():
+        publish_folder(FILES, str(shared_folder / "model"), NEW, overwrite=True)
+    assert sorted(os.listdir(shared_folder / "model")) == ["a", "b", "lost+found"]
