@@ -240,8 +240,11 @@ def stop_and_repeat(command, store, folder, number, has_new_input):
             store.put_rows(f"{os.path.dirname(command.inputs[-1])}/new.parquet", 9)
             expected = ids + list(range(900, 960))
         result = store.run(words)
-        # Scoring in place is refused if the stopped job had already committed its columns.
+        # Scoring in place is refused if the stopped job had already committed its columns, and a search on other rows.
         is_done = command.output == source and "already exists" in result.text
+        if has_new_input and "holds another search" in result.text:
+            store.files.delete(f"{store.url}/search")
+            result = store.run(words)
         assert result.code == 0 or is_done, (moment, result.text)
         for path in {source, command.output or source}:
             assert store.read_ids(path) == expected, (moment, path)
