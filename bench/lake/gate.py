@@ -6,8 +6,8 @@ python -m bench.lake.gate --policy holdout
 
 Both versions see the labels' signal with an error of their own, which is 15 % of production's mean squared error. A
 worse candidate has more of it, on all partitions or on the oldest one. With heavy tails, each row's errors have a
-log-normal scale, and 1 % of the rows cause a third of the squared error. In a sudden change, the labels of the newest
-partition move by three times the RMSE, and the candidate follows. Each cell is the percentage of rejections with light
+log-normal scale, and 1 % of the rows cause a third of the squared error. In a sudden change, the labels of the last
+two partitions move by three times the RMSE, and the candidate follows. Each cell is the percentage of rejections with light
 and with heavy tails. For classifiers, the factors describe the squared error of the log-odds and not the metric.
 """
 
@@ -71,7 +71,7 @@ def draw_rows(
     new = signal + scale * new * np.sqrt(OWN_ERROR + (candidate.factor - 1) * weights) + candidate.change
     old = signal + scale * old * np.sqrt(OWN_ERROR)
     labels = signal + scale * noise * np.sqrt(1 - OWN_ERROR)
-    labels[-1] += candidate.change
+    labels[-2:] += candidate.change
     return np.stack([new.ravel(), old.ravel()]), labels.ravel()
 
 
@@ -115,13 +115,15 @@ def measure_rejections(
         try:
             evidence = collect_evidence(metric, [GroupedMetricSums(buckets, slices)], compute_metric, 2, 0.0)
         except NoEvidenceError:
-            rejections += policy == "holdout"
+            rejections += 1
             continue
         if policy == "holdout":
             verdict = apply_holdout_rules(evidence, PromotionRulesConfig())
         else:
             rules = PromotionRulesConfig(confidence=SAFETY_CONFIDENCE)
-            verdict = apply_safety_rules(evidence, rules, fresh=[str(size[0] - 1)])
+            verdict = apply_safety_rules(
+                evidence, rules, fresh=[str(i) for i in range(size[0])][-2 if candidate.change else -1 :]
+            )
         rejections += bool(verdict.reasons)
     return rejections / trials
 

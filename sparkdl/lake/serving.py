@@ -35,6 +35,7 @@ from sparkdl.lake.output.pins import Pins, report_conflicts
 from sparkdl.lake.output.progress import ScoringJob
 from sparkdl.lake.output.resuming import ResumableScoring
 from sparkdl.lake.output.tables import TableOutput, find_table_output
+from sparkdl.lake.partitions.holdout import select_held_out_rows
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import select_labeled
@@ -258,7 +259,8 @@ def open_labeled_partition(
 ) -> Iterator[tuple[str, DataFrame]]:
     """Yield the latest partition of a version's lake whose labels are complete at `as_of`, and its rows.
 
-    The rows include the earlier partitions if the model needs histories.
+    The rows include the earlier partitions if the model needs histories. If the version or the production version has
+    learned the partition, only its held-out rows are included.
     """
     config = _restore_lake_config(version.about, lake, lake_options, lake_sql)
     value = normalize_partition_value(as_of, config.type, "as_of")
@@ -275,10 +277,24 @@ def open_labeled_partition(
                 "Set a later --as-of."
             )
         value = labeled[-1]
-        if value in registry.read_manifest(version).partition_values:
-            log.warning("Version %s was trained on partition %s, so these metrics may be too good", version.name, value)
         sound = [each for each in _list_sound_partitions(registry, manifest, value, version.about) if each in labeled]
-        yield value, source.read(manifest, task.select_scoring_partitions(sound, value))
+        rows = source.read(manifest, task.select_scoring_partitions(sound, value))
+        own = registry.read_manifest(version)
+        production = registry.get_production_version()
+        latest = own if production is None else registry.read_manifest(production)
+        for trained in (own, latest):  # so that both versions are scored on the same rows
+            if value not in trained.partition_values:
+                continue
+            if (held_out := select_held_out_rows(rows, config, spec or model.data.spec, trained, value)) is not None:
+                log.info("partition %s was trained on, so only its held-out rows are scored", value)
+                rows = held_out
+                break
+            if trained is own:
+                raise DataError(
+                    f"Version {version.name} may have learned all rows of partition {value}, which would flatter it. "
+                    f"Set --as-of to a partition after {own.partition_values[-1]}, or name other data."
+                )
+        yield value, rows
 
 
 def _require_partition(manifest: Manifest, value: str, config: LakeConfig) -> None:

@@ -8,15 +8,11 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 import pytest
 
-from sparkdl.config import load
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.errors import ConflictError
 from sparkdl.lake import erase, retrain_range
-from sparkdl.lake.partitions.dataset import LakeTable
-from sparkdl.lake.partitions.window import plan_adaptive_window
 from sparkdl.lake.registry.run_records import read_all_run_records
 from sparkdl.lake.sources.query import QuerySource
 from tests.contract.rotation import in_rotation
@@ -184,20 +180,3 @@ def test_appended_files_cost_no_version_whatever_their_names_and_times(open_job,
     assert erase(job.config).versions == ()
     job.lake.delete()
     assert erase(job.config).versions == ("000001",)
-
-
-@pytest.mark.parametrize("key", ["[]", '["id"]'])
-def test_a_run_warns_if_corrected_labels_can_move_trained_rows_into_the_holdout(spark, open_job, key):
-    job = open_job("folder")
-
-    def read_split():
-        with LakeTable(load(job.config, [f"data.key={key}"]), spark) as lake:
-            listing = lake.list_partitions("2")
-            rows = lake.read_training_window(listing, plan_adaptive_window(0, listing, None))
-            return [{*frame.toArrow()["x"].to_pylist()} for frame in (rows.train, rows.holdout)]
-
-    trained, _ = read_split()
-    job.lake.rewrite(LEARNED, lambda rows: rows.set_column(3, "y", pc.add(rows["y"], 0.01)))
-    _, held_out = read_split()
-    result = job.run("retrain", "--dry-run", "--set", f"data.key={key}")
-    assert bool(trained & held_out) == ("Set data.key" in result.text) == (key == "[]")

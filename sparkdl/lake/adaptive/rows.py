@@ -17,6 +17,7 @@ from sparkdl.lake.adaptive.rehearsal import reads_signals
 from sparkdl.lake.adaptive.update import can_mix, has_own_length
 from sparkdl.lake.partitions.rows import collect_together, sample_partitions
 from sparkdl.lake.partitions.window import choose_remembered_partitions
+from sparkdl.lake.run.sampling import MAX_SAMPLE_ROWS, MAX_SAMPLE_WORK
 from sparkdl.lake.run.selection import Selection
 from sparkdl.strategies import Auto
 from sparkdl.tasks.groups import Frame
@@ -25,8 +26,6 @@ from sparkdl.tasks.groups import Frame
 MAX_LOCAL_VALUES = 2_000_000
 MAX_LOCAL_BYTES = 64 << 20
 MAX_LOCAL_WORK = 1e11  # forward operations of one pass, for which an update takes a core about a minute
-MAX_SAMPLE_ROWS = 5_000
-MAX_SAMPLE_WORK = 1e11  # forward operations
 
 
 @dataclass(frozen=True)
@@ -40,7 +39,6 @@ class RunRows:
         sizes: Row count of each partition, oldest first.
         fresh: The partitions to train on in full.
         sample_rows: Most rows of a sample.
-        holdout_fraction: Share of the rows that is held out.
         is_local: Whether the rows were collected from Spark.
     """
 
@@ -50,21 +48,13 @@ class RunRows:
     sizes: Mapping[str, int]
     fresh: tuple[str, ...]
     sample_rows: float
-    holdout_fraction: float
     is_local: bool
 
     @cached_property
-    def samples(self) -> list[pa.Table]:
-        """Two bounded tables that the parent has not seen: new rows, and held-out rows of earlier partitions."""
-        earlier = [value for value in self.sizes if value not in self.fresh]
-        usual = self.holdout
-        if self.older is not None:
-            is_spark = isinstance(usual, DataFrame)
-            usual = usual.unionByName(self.older) if is_spark else pa.concat_tables([usual, self.older])
-        new_share = self.sample_rows / max(1, sum(self.sizes[value] for value in self.fresh))
-        usual_share = self.sample_rows / max(1, self.holdout_fraction * sum(self.sizes[value] for value in earlier))
-        new = sample_partitions(self.train, dict.fromkeys(self.fresh, new_share), "sample")
-        return collect_together([new, sample_partitions(usual, dict.fromkeys(earlier, usual_share), "sample")])
+    def sample(self) -> pa.Table:
+        """A bounded table of new training rows."""
+        share = self.sample_rows / max(1, sum(self.sizes[value] for value in self.fresh))
+        return collect_together([sample_partitions(self.train, dict.fromkeys(self.fresh, share), "sample")])[0]
 
 
 def open_rows(config: Config, selection: Selection, model: TrainedModel, is_first: bool) -> RunRows:
@@ -90,7 +80,7 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
     rows_in_memory = MAX_LOCAL_BYTES * sum(sizes.values()) / max(size_bytes, 1)
     sample_rows = min(MAX_SAMPLE_ROWS, MAX_SAMPLE_WORK / max(work, 1), rows_in_memory, model._scorer.max_rows_per_chunk)
     older = frames[2] if len(frames) > 2 else None
-    return RunRows(frames[0], frames[1], older, sizes, fresh, sample_rows, config.evaluation.holdout_fraction, is_local)
+    return RunRows(frames[0], frames[1], older, sizes, fresh, sample_rows, is_local)
 
 
 def _can_collect(config: Config, model: TrainedModel, rows: Frame, count: int, work: float) -> bool:

@@ -30,16 +30,14 @@ from sparkdl.lake.adaptive.rehearsal import reads_signals
 from sparkdl.lake.adaptive.rows import RunRows, open_rows
 from sparkdl.lake.adaptive.state import AdaptiveState, read_state
 from sparkdl.lake.adaptive.update import Updater, can_mix
-from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
 from sparkdl.lake.partitions.rows import sample_partitions
-from sparkdl.lake.promotion.gate import PromotionVerdict, can_compare, check_safety, choose_metric
+from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, choose_metric
 from sparkdl.lake.promotion.new_classes import ClassRecall, list_new_classes, measure_recalls
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import is_given
 from sparkdl.lake.run.selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.warm_start import fit_unless_interrupted, load_version, plan_checkpoints, update_target_statistics
-from sparkdl.lake.validation.surprises import find_surprises
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec, Progress
 
@@ -98,20 +96,12 @@ class AdaptiveTrainer:
         self._novelty: tuple[RunRows, Novelty] | None = None
         self._opened: tuple[Selection, RunRows] | None = None
 
-    def find_surprises(self, selection: Selection) -> dict[str, str]:
-        """Return the reason for each new partition that contradicts the parent version."""
-        if self.start is None or self._find_misfit(selection, self.start):
-            return {}
-        new, usual = self._open(selection, self.start).samples
-        with attribute_invalid_rows(self.start.data.evaluation_spec):
-            return find_surprises(self.start, new, usual)
-
     def measure_recalls(
         self, selection: Selection, model: TrainedModel, labels: Sequence[Label]
     ) -> tuple[ClassRecall, ...]:
         """Measure a candidate's recall of the classes `labels`, on held-out rows or else on new training rows."""
         rows = self._open(selection, model)
-        return measure_recalls(model, labels, rows.holdout, rows.samples[0]) if labels else ()
+        return measure_recalls(model, labels, rows.holdout, rows.sample) if labels else ()
 
     def train_and_check(
         self, selection: Selection, production: TrainedModel | None
@@ -126,14 +116,13 @@ class AdaptiveTrainer:
         rules = self._config.evaluation
         if not is_given(self._config, "evaluation.confidence"):
             rules = replace(rules, confidence=SAFETY_CONFIDENCE)
-        # Other columns hold out other rows, another task has another metric, and a version cannot read a column whose
-        # type it never saw.
+        # Another task has another metric, and a version cannot read a column whose type it never saw.
         champion = production
+        numbers = () if selection.report.profile is None else selection.report.profile.kinds.numbers
+        untyped = () if self._state is None else self._state.refit.untyped
         if production is not None and (
-            production.data.spec.required_columns != candidate.model.data.spec.required_columns
-            or not can_compare(candidate.model, production)
-            or production._task.primary_metric != candidate.model._task.primary_metric
-            or self._list_filled_columns(selection)
+            production._task.primary_metric != candidate.model._task.primary_metric
+            or {*untyped} & {*self._list_filled_columns(selection)} - {*numbers}
         ):
             champion = None
         rows = self._open(selection, candidate.model)
@@ -144,6 +133,7 @@ class AdaptiveTrainer:
             rules,
             older=rows.older,
             fresh=selection.window.fresh,
+            recent=selection.window.holdout,
             is_replacement=production is not None,
             adds_class=self._novelty is not None and self._novelty[1].has_new_class,
         )
@@ -206,11 +196,12 @@ class AdaptiveTrainer:
 
     def _find_objection(self, selection: Selection, model: TrainedModel, other: TrainedModel) -> str:
         """Return the held-out comparison as text if `model` is probably worse than `other`, or else ""."""
-        if not can_compare(model, other):
-            return ""
         rules = replace(self._config.evaluation, confidence=REFIT_CONFIDENCE, floor=None, forgetting=None, margin=0.0)
-        verdict = check_safety(model, other, self._open(selection, model).holdout, rules, fresh=selection.window.fresh)
-        return str(verdict) if verdict.reasons else ""
+        holdout = self._open(selection, model).holdout
+        verdict = check_safety(
+            model, other, holdout, rules, fresh=selection.window.fresh, recent=selection.window.holdout
+        )
+        return str(verdict) if verdict.reasons and verdict.score.champion is not None else ""
 
     def _refit(
         self, selection: Selection, state: AdaptiveState | None, reason: str, stale: list[str] | None = None
@@ -299,7 +290,7 @@ class AdaptiveTrainer:
         model = self.start if version == self._parent else load_version(self._config.data, version)
         assert model is not None
         metric = choose_metric(model, self._config.evaluation)
-        return update_scores(state.scores, model, then.networks, rows.samples[0], arrived, metric)
+        return update_scores(state.scores, model, then.networks, rows.sample, arrived, metric)
 
     def _find_version_before(self, selection: Selection, value: str) -> Version | None:
         """Return the latest ancestor whose labels do not overlap those of a partition, or raise if it was pruned."""
@@ -320,7 +311,7 @@ class AdaptiveTrainer:
     def _examine(self, selection: Selection, model: TrainedModel) -> Novelty:
         rows = self._open(selection, model)
         if self._novelty is None or self._novelty[0] is not rows:
-            self._novelty = rows, find_novelty(model, rows.samples[0], self._config.data.spec)
+            self._novelty = rows, find_novelty(model, rows.sample, self._config.data.spec)
         return self._novelty[1]
 
     def _list_filled_columns(self, selection: Selection) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -22,14 +23,24 @@ from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.partitions.appends import find_appended_partitions
+from sparkdl.lake.partitions.holdout import (
+    DRAW,
+    add_draws,
+    build_holdout_filter,
+    build_sample_filter,
+    count_up_to,
+    inherit_splits,
+)
 from sparkdl.lake.partitions.invalid_rows import Files, locate_invalid_row
 from sparkdl.lake.partitions.manifest import Manifest, parse_row_count
-from sparkdl.lake.partitions.rows import add_partition_values
+from sparkdl.lake.partitions.rows import PARTITION
+from sparkdl.lake.partitions.splits import Split
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
+from sparkdl.lake.run.policy import is_given
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.base import guard_reads
-from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
+from sparkdl.lake.sources.expressions import build_partition_filter, content_hash
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.sources.snapshots import SnapshotSource
@@ -41,8 +52,12 @@ from sparkdl.spark.session import use_driver_python
 
 log = logging.getLogger(__name__)
 
+HELD_OUT_ROWS = 100  # that a comparison should have, for which a small lake holds out more than the default share
+MAX_HOLDOUT_FRACTION = 0.25
 SKETCH_ROWS = 8
 SKETCH_RANGE = 1 << 40  # of the stored part of a row's hash
+
+Reader = Callable[[Collection[str]], DataFrame]  # of the rows of some partitions
 
 
 @dataclass(frozen=True)
@@ -57,6 +72,7 @@ class TrainingWindowData:
         holdout: Evaluation rows.
         older: Held-out rows of older partitions, to measure forgetting, or None.
         unsampled: All rows of the training and holdout partitions, to verify row counts.
+        splits: How the rows of each partition are held out.
     """
 
     fresh: DataFrame
@@ -64,6 +80,7 @@ class TrainingWindowData:
     holdout: DataFrame
     older: DataFrame | None
     unsampled: DataFrame
+    splits: Mapping[str, Split]
 
 
 class _Content(NamedTuple):
@@ -93,6 +110,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
                 )
         use_driver_python(spark)
         self._source = open_source(spark, config.lake, self._columns, spec=spec)
+        self._optional_columns: tuple[str, ...] = ()  # that only earlier versions need
         self._cleanup = ExitStack()
         self._hashed_columns = tuple(sorted({*spec.required_columns} - {config.lake.partition}))
         self._fingerprints = defaultdict[str, dict[tuple[str, str], str]](dict)  # by prefix, partition value and digest
@@ -147,37 +165,41 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     ) -> TrainingWindowData:
         """Read the selected table partitions and split their rows into training and holdout DataFrames.
 
-        Rows are assigned by a hash of the `data.key` columns, or of all the model's columns if no key is set. Every run
-        therefore holds out the same rows. The sample of older rows to train on again differs from run to run.
+        Rows are assigned by a hash of the `data.key` columns, or else of the features, the partition and the number of
+        the copy. No held-out row was learned by a version in `manifest.earlier`. The sample of older rows to train on
+        again differs from run to run.
         """
         self._last_read = manifest, window
         if isinstance(self._source, FileSource):
             self._source.info = info and self._task.describe_input(info).info
-        fresh, read = self._open_selected_partitions(manifest, window)
-        train = read((*window.train, *window.replay))
+        splits = manifest.splits or self._choose_splits(manifest)
+        needed = {name for each in (*manifest.earlier, *splits.values()) for name in each.columns}
+        self._optional_columns = tuple(sorted(needed - {*self._columns, PARTITION}))
+        fresh, read, read_with_draws = self._open_selected_partitions(manifest, window, splits)
+        train = read_with_draws((*window.train, *window.replay))
         require_columns_exactly_once(self._columns, train.columns)
 
         def read_for_evaluation(values: Collection[str]) -> DataFrame:
-            if window.is_adaptive:  # a separate read of some of the same partitions could give other column types
+            # A separate read of some of the same partitions could give other column types.
+            if {*values} <= {*window.train, *window.replay}:
                 return train.where(self._build_partition_filter(values))
-            return _add_missing_columns(read(values), train)
+            return _add_missing_columns(read_with_draws(values), train)
 
         holdout = read_for_evaluation(window.holdout)
-        older = read_for_evaluation(window.older) if window.older else None
-        if window.known:
-            holdout = holdout.where(~self._build_partition_filter(window.known) | self._build_holdout_filter(holdout))
-        if older is not None:
-            older = add_partition_values(older.where(self._build_holdout_filter(older)), self._lake)
-        is_training_row = ~self._build_holdout_filter(train)
+        splits = manifest.splits or self._size_splits(splits, window, holdout)
+        is_held_out = build_holdout_filter(self._lake, splits)
+        holdout = holdout.where(~self._build_partition_filter(window.known) | is_held_out)
+        older = read_for_evaluation(window.older).where(is_held_out).drop(DRAW) if window.older else None
+        is_training_row = ~is_held_out
         if not window.is_adaptive:
-            is_sampled = self._build_replay_sample_filter(train, manifest)
-            is_training_row &= self._build_partition_filter(window.train) | is_sampled
+            is_training_row &= self._build_partition_filter(window.train) | self._build_replay_sample_filter(manifest)
         return TrainingWindowData(
-            _add_missing_columns(fresh, train),
-            add_partition_values(train.where(is_training_row), self._lake),
-            add_partition_values(holdout, self._lake),
+            _add_missing_columns(fresh, train.drop(DRAW, PARTITION)),
+            train.where(is_training_row).drop(DRAW),
+            holdout.drop(DRAW),
             older,
             read(sorted({*window.train, *window.holdout})),
+            splits,
         )
 
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
@@ -200,7 +222,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         for p in manifest.partitions:
             _, fingerprint, sketch = contents.get(p.value, _Content(0, "", ""))
             partitions.append(p._replace(fingerprint=fingerprint, sketch=sketch))
-        return replace(manifest, partitions=tuple(partitions))
+        return replace(manifest, partitions=tuple(partitions), splits=rows.splits)
 
     def check_data_quality(
         self, rows: TrainingWindowData, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
@@ -248,16 +270,54 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._cleanup.close()
         self._source.close()
 
+    def _choose_splits(self, manifest: Manifest) -> dict[str, Split]:
+        """Return the widest split that each partition may have. That of a learned partition can only narrow."""
+        spec = self._config.data.spec
+        if not (self._config.evaluation.holdout_fraction or self._config.window.replay):
+            return {}
+        inherited: dict[str, Split] = {}
+        for trained in manifest.earlier:
+            changed = {*manifest.diff(replace(trained, kind=manifest.kind)).changed}
+            now = self._try_hash_partition_contents(manifest, changed, trained.columns)
+            changed -= {p.value for p in trained.partitions if now.get(p.value) == p.fingerprint}
+            for value, split in inherit_splits(trained, changed, spec, self._hashed_columns).items():
+                inherited[value] = split.intersect(inherited.get(value, split))
+        features = (name for name in self._hashed_columns if name not in (*spec.label_columns, spec.weight))
+        own = Split(spec.key or (*features, PARTITION), 1.0, is_key=bool(spec.key))
+        splits = dict.fromkeys(manifest.partition_values, own)
+        # A partition without held-out rows still needs draws for the replayed sample.
+        splits |= {value: split if split.fraction else own._replace(fraction=0.0) for value, split in inherited.items()}
+        return splits
+
+    def _size_splits(self, splits: Mapping[str, Split], window: TrainingWindow, holdout: DataFrame) -> dict[str, Split]:
+        """Narrow the splits to `evaluation.holdout_fraction`, or to what gives the comparison enough rows."""
+        fraction = raised = self._config.evaluation.holdout_fraction
+        if not fraction:
+            return {}
+        if window.known == window.holdout and not is_given(self._config, "evaluation.holdout_fraction"):
+            usable = self._build_partition_filter([value for value in window.known if splits[value].fraction])
+            rows = count_up_to(holdout.where(usable & (F.col(DRAW) < 1)), math.ceil(HELD_OUT_ROWS / fraction))
+            raised = min(math.ceil(100 * HELD_OUT_ROWS / max(rows, 1)) / 100, MAX_HOLDOUT_FRACTION)
+        sized = {}
+        for value, split in splits.items():
+            limit = raised if value in window.known else fraction
+            is_readable = {*split.columns} <= {*holdout.columns}
+            sized[value] = split._replace(fraction=min(split.fraction, limit) if is_readable else 0.0)
+        return sized
+
     def _open_selected_partitions(
-        self, manifest: Manifest, window: TrainingWindow
-    ) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
+        self, manifest: Manifest, window: TrainingWindow, splits: Mapping[str, Split]
+    ) -> tuple[DataFrame, Reader, Reader]:
         """Open the table partitions that a retraining run uses, caching sources that are slow to read.
 
-        Return a DataFrame of the new and changed partitions, and a function from partition values to their rows.
+        Return a DataFrame of the new and changed partitions, and two functions from partition values to their rows.
+        The second adds the columns of `add_draws`.
         """
+        draw = partial(add_draws, lake=self._lake, spec=self._config.data.spec, splits=splits)
         is_text = isinstance(self._source, FileSource) and self._source.is_text
         if manifest.kind in ("files", "sql") and not is_text:  # query results are cached already
-            return self._read(manifest, window.fresh), partial(self._read_partitions, manifest)
+            read = partial(self._read_partitions, manifest)
+            return self._read(manifest, window.fresh), read, lambda values: draw(read(values))
         complete = (*window.train, *window.holdout, *(window.replay if window.is_adaptive else ()))
         others = sorted({*complete, *window.replay, *window.older} - {*window.fresh})
         if is_text:  # one read, so that all partitions get the same inferred types
@@ -268,13 +328,19 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             fresh = self._read(manifest, window.fresh)
             rest = self._read_partitions(manifest, others)
         require_columns_exactly_once(self._columns, fresh.columns)
-        older_holdout = self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
-        sampled = self._build_replay_sample_filter(rest, manifest) | older_holdout
-        rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
+        rest = draw(self._select_columns(rest), is_read_once=True)
+        is_held_out = F.col(DRAW) < self._config.evaluation.holdout_fraction
+        sampled = self._build_replay_sample_filter(manifest) | (
+            self._build_partition_filter(window.older) & is_held_out
+        )
         fresh = self._cleanup.enter_context(cache_rows(fresh))
-        rest = self._cleanup.enter_context(cache_rows(rest))
-        rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
-        return fresh, lambda values: rows.where(self._build_partition_filter(values))
+        rest = self._cleanup.enter_context(cache_rows(rest.where(self._build_partition_filter(complete) | sampled)))
+        rows = draw(self._select_columns(fresh)).unionByName(rest)
+
+        def select(values: Collection[str]) -> DataFrame:
+            return rows.where(self._build_partition_filter(values))
+
+        return fresh, select, select
 
     def _profile_rows(self, df: DataFrame, kinds: ColumnNamesByType, contents: Mapping[str, Content]) -> DataProfile:
         spec = self._config.data.spec
@@ -286,11 +352,15 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         return profile
 
     def _read(self, manifest: Manifest, values: Collection[str], columns: Collection[str] | None = None) -> DataFrame:
-        return match_columns(self._source.read(manifest, values, columns=columns), self._columns)
+        df = self._source.read(manifest, values, columns=columns)
+        return match_columns(df, (*self._columns, *self._optional_columns))
 
     def _read_partitions(self, manifest: Manifest, values: Collection[str]) -> DataFrame:
-        df = self._read(manifest, values, self._columns)
-        return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
+        return self._select_columns(self._read(manifest, values, (*self._columns, *self._optional_columns)))
+
+    def _select_columns(self, df: DataFrame) -> DataFrame:
+        names = (*self._columns, *self._optional_columns)
+        return df.select(*(quote_column(name) for name in names if name in df.columns))
 
     def _hash_partitions(
         self, df: DataFrame, columns: Sequence[str], sought: Collection[int] = ()
@@ -366,15 +436,8 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     def _build_partition_filter(self, values: Collection[str]) -> Column:
         return build_partition_filter(self._lake.partition, values, self._lake.type)
 
-    def _build_holdout_filter(self, df: DataFrame) -> Column:
-        return self._hash_rows_to_unit_interval(df) < self._config.evaluation.holdout_fraction
-
-    def _build_replay_sample_filter(self, df: DataFrame, manifest: Manifest) -> Column:
-        return self._hash_rows_to_unit_interval(df, f"replay {manifest.until}") < self._config.window.replay
-
-    def _hash_rows_to_unit_interval(self, df: DataFrame, salt: str = "") -> Column:
-        spec = self._config.data.spec
-        return hash_to_unit_interval(df, spec.key or spec.required_columns, salt)
+    def _build_replay_sample_filter(self, manifest: Manifest) -> Column:
+        return build_sample_filter(self._config.window.replay, f"replay {manifest.until}")
 
 
 def _build_fingerprint_prefix(columns: Sequence[str]) -> str:

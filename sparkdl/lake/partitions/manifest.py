@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 from sparkdl._compat import check_format_version
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
+from sparkdl.lake.partitions.splits import Split, group_splits, infer_split, parse_splits
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 
 FORMAT_VERSION = 3  # 2 added fingerprints, and 3 added sketches and `is_outdated`
@@ -94,6 +95,9 @@ class Manifest:
         columns: The columns that the fingerprints cover, or none if they are unknown.
         covers_ancestors: Whether a version's manifest accounts for all that its ancestors have learned. It does not if
             one of them read further columns, or was written by a release before 0.6.0.
+        null_rows: For a listing, names the rows or a file whose partition value is null, or is "" if there are none.
+        splits: How each partition's rows are held out. A learned partition without an entry was learned in full.
+        earlier: For a run's listing, the manifests of the versions that the run continues or is compared with.
     """
 
     kind: str
@@ -105,6 +109,9 @@ class Manifest:
     has_all_files: Callable[[Partition], bool] | None = field(default=None, kw_only=True, compare=False, repr=False)
     columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
     covers_ancestors: bool = field(default=True, kw_only=True, compare=False)
+    null_rows: str = field(default="", kw_only=True, compare=False)
+    splits: Mapping[str, Split] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
+    earlier: tuple[Manifest, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         normalized = [
@@ -229,6 +236,7 @@ class Manifest:
     def to_json(self) -> dict[str, Any]:
         """Convert this partition listing to a JSON-compatible dict, with each partition as a list of its fields."""
         limits = {"since": self.since, "until": self.until, "version": self.version}
+        splits = {value: self.splits[value] for value in self.partition_values if value in self.splits}
         return {
             "format_version": FORMAT_VERSION,
             "kind": self.kind,
@@ -240,11 +248,15 @@ class Manifest:
             "file_ids": {p.value: p.file_ids for p in self.partitions if p.file_ids},
             "columns": list(self.columns),
             "covers_ancestors": self.covers_ancestors,
+            "splits": list(group_splits(splits).items()),
         }
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Manifest:
-        """Restore a partition listing from `to_json` output, raising ModelFormatError if its format is too new."""
+    def from_json(cls, data: Mapping[str, Any], config: Mapping[str, Any] | None = None) -> Manifest:
+        """Restore a partition listing from `to_json` output, raising ModelFormatError if its format is too new.
+
+        `config` is the stored configuration of the listing's version, which implies the splits if there are none.
+        """
         check_format_version(data, FORMAT_VERSION, "manifest.json")
         rows_left = data.get("rows_left", {})
         file_ids = data.get("file_ids", {})
@@ -254,7 +266,10 @@ class Manifest:
         )
         manifest = cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
         columns = tuple(data.get("columns", ()))
-        return replace(manifest, columns=columns, covers_ancestors=data.get("covers_ancestors", False))
+        splits = parse_splits(data.get("splits", ()))
+        if "splits" not in data and config:
+            splits = dict.fromkeys(manifest.partition_values, infer_split(config))
+        return replace(manifest, columns=columns, splits=splits, covers_ancestors=data.get("covers_ancestors", False))
 
     def _covers_partition_value(self, value: str) -> bool:
         """Return whether a partition value is within the range that this listing covers, bounds included."""

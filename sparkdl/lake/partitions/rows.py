@@ -72,9 +72,13 @@ def split_by_partition(rows: pa.Table) -> dict[str, pa.Table]:
 
 
 def collect_together(frames: Sequence[Frame]) -> list[pa.Table]:
-    """Bring frames with the same columns to the driver, in one Spark job."""
+    """Bring frames with the same columns to the driver, in one Spark job.
+
+    The rows are sorted by their hashes, because Spark's order depends on the paths of the files.
+    """
     if not isinstance(frames[0], DataFrame):
         return list(frames)
-    numbered = (df.withColumn(SOURCE, F.lit(i)) for i, df in enumerate(frames))
-    table = collect(reduce(lambda one, other: one.unionByName(other), numbered)).combine_chunks()
+    numbered = (df.withColumns({SOURCE: F.lit(i), _HASH: row_hash(df, rounded=True)}) for i, df in enumerate(frames))
+    table = collect(reduce(lambda one, other: one.unionByName(other), numbered))
+    table = table.sort_by(_HASH).drop_columns(_HASH).combine_chunks()
     return [table.filter(pc.equal(table[SOURCE], i)).drop_columns(SOURCE) for i in range(len(frames))]

@@ -8,13 +8,15 @@ interval, so that its probability stays the same however large it grows. The lim
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from sparkdl.lake.promotion.scores import MetricComparison
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
 TOLERANCE = 0.2  # share by which the error may grow on all rows, beyond sampling noise
+BASELINE_TOLERANCE = 0.05  # the same for a first version, against a constant prediction
 PARTITION_TOLERANCE = 1.0  # the same on one partition
 PARTITION_NOISE = 2.0  # factor on the noise of one partition, since the worst of several is taken
 RELATIVE_NOISE = 3.0  # of an unbounded error, divided by the root of the row count
@@ -47,10 +49,24 @@ class Damage:
     standard_error: float
     margin: float
 
-    def is_large(self) -> bool:
+    def is_large(self, tolerance: float = TOLERANCE) -> bool:
         """Return whether the loss on all rows exceeds both the tolerance and what noise explains."""
         new, old = self._to_errors(self.total)
-        return new - old - self.margin > self._compute_limit(old, self.total.rows, TOLERANCE, 1.0)
+        return new - old - self.margin > self._compute_limit(old, self.total.rows, tolerance, 1.0)
+
+    def is_large_elsewhere(self, partitions: Sequence[MetricComparison]) -> bool:
+        """Return whether the loss is large without the partition that gains most, whose errors can hide it."""
+        others = sorted(partitions, key=lambda part: part.rows * operator.sub(*self._to_errors(part)))[1:]
+        if not (rows := sum(part.rows for part in others)):
+            return False
+        new = sum(part.rows * part.challenger for part in others) / rows
+        old = sum(part.rows * (part.champion or 0.0) for part in others) / rows
+        return replace(self, total=MetricComparison(rows, new, old)).is_large()
+
+    def is_confirmed(self, partitions: Sequence[MetricComparison]) -> bool:
+        """Return whether the candidate keeps up with production on the last two `partitions`, as after a change."""
+        errors = map(self._to_errors, partitions[-2:])
+        return len(partitions) > 1 and all(new - old - self.margin <= TOLERANCE * abs(old) for new, old in errors)
 
     def is_ruined(self, partition: MetricComparison) -> bool:
         """Return whether the loss on one partition is far larger still, and the others do not make up for it."""

@@ -18,11 +18,10 @@ from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.data.spec import MIN_STORED_ROWS
-from sparkdl.data.stats.invalid_rows import InvalidRowsError
-from sparkdl.errors import DataError
+from sparkdl.errors import ConflictError, DataError
 from sparkdl.lake.formatting import format_number
 from sparkdl.lake.partitions.rows import PARTITION
-from sparkdl.lake.promotion._damage import MIN_HITS, Damage, is_bounded
+from sparkdl.lake.promotion._damage import BASELINE_TOLERANCE, MIN_HITS, Damage, is_bounded
 from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_outputs
 from sparkdl.lake.promotion.histories import sum_holdout_scores
 from sparkdl.lake.promotion.new_classes import ClassRecall
@@ -139,22 +138,33 @@ def evaluate_candidate(
         DataError: If the metric cannot be computed on the holdout rows.
         ConfigError: If the metric does not suit the models.
     """
-    try:
-        return apply_holdout_rules(compare_models(challenger, champion, holdout, older, config, history), config)
-    except InvalidRowsError:
-        if champion is None:
-            raise
-        return _check_alone(challenger, holdout, older, config)
+    evidence = _compare_if_possible(challenger, champion, holdout, older, config, history)
+    return apply_holdout_rules(evidence, config, is_replacement=champion is not None)
 
 
-def _check_alone(challenger: TrainedModel, holdout: Any, older: Any, config: PromotionRulesConfig) -> PromotionVerdict:
-    """Check a candidate without comparing it with production, after one of the two models rejected the held-out rows.
+def _compare_if_possible(
+    challenger: TrainedModel,
+    champion: TrainedModel | None,
+    holdout: Any,
+    older: Any,
+    config: PromotionRulesConfig,
+    history: Any = None,
+) -> Evidence:
+    """Call `compare_models`, without the production version if that cannot score the rows.
 
-    If the candidate is the model that cannot read the rows, its error is raised again.
+    If the candidate is the model that cannot read the rows, its error is raised.
     """
-    verdict = check_safety(challenger, None, holdout, config, older=older, is_replacement=True)
-    warning = "the production version cannot read the held-out rows, so the versions were not compared."
-    return replace(verdict, warnings=(*verdict.warnings, warning))
+    cause = "it predicts other targets"
+    if champion is None or can_compare(challenger, champion):
+        try:
+            return compare_models(challenger, champion, holdout, older, config, history)
+        except DataError as e:
+            if champion is None or isinstance(e, ConflictError | NoEvidenceError):
+                raise
+            cause = "it cannot read the held-out rows"
+    evidence = compare_models(challenger, None, holdout, older, config, history)
+    warning = f"the production version was not compared, because {cause}."
+    return evidence._replace(verdict=replace(evidence.verdict, warnings=(*evidence.verdict.warnings, warning)))
 
 
 def check_safety(
@@ -165,36 +175,43 @@ def check_safety(
     *,
     older: Any = None,
     fresh: Collection[str] = (),
+    recent: Sequence[str] = (),
     is_replacement: bool = False,
     adds_class: bool = False,
 ) -> PromotionVerdict:
     """Check a candidate that was trained on newer data, and reject it only if it is clearly or far worse.
 
     A gain on the `fresh` partitions, oldest first, offsets a loss of similar size elsewhere, as after a sudden drift.
+    A large loss also needs the last two of the `recent` partitions, by default all in alphabetical order, to agree.
     `is_replacement` is true if a production version exists but cannot be compared, so that `champion` is None.
     `adds_class` is true if the candidate has learned a new class, which costs a little accuracy on the other classes
     and may be absent from the few held-out rows. The other arguments are those of `evaluate_candidate`.
     """
+    is_replacement |= champion is not None
     try:
-        evidence = compare_models(challenger, champion, holdout, older, config)
-    except InvalidRowsError:
-        if champion is None:
-            raise
-        return _check_alone(challenger, holdout, older, config)
+        evidence = _compare_if_possible(challenger, champion, holdout, older, config)
     except NoEvidenceError:
         metric = choose_metric(challenger, config).name
         reasons = [] if np.isfinite(challenger.params).all() else ["its weights are not finite"]
         if config.floor is not None:
             reasons.append(f"there is too little evidence that its {metric} reaches the floor {config.floor:g}")
+        elif is_replacement:
+            reasons.append("it could not be checked on rows that neither version has learned")
         warning = f"the held-out rows are too few to compute the {metric}, so the new version was not checked."
         return PromotionVerdict(metric, MetricComparison(0, math.nan), reasons=tuple(reasons), warnings=(warning,))
-    return apply_safety_rules(evidence, config, fresh=fresh, is_replacement=is_replacement, adds_class=adds_class)
+    return apply_safety_rules(
+        evidence, config, fresh=fresh, recent=recent, is_replacement=is_replacement, adds_class=adds_class
+    )
 
 
-def apply_holdout_rules(evidence: Evidence, config: PromotionRulesConfig) -> PromotionVerdict:
+def apply_holdout_rules(
+    evidence: Evidence, config: PromotionRulesConfig, *, is_replacement: bool = False
+) -> PromotionVerdict:
     """Make the decision of `evaluate_candidate`."""
     verdict = apply_promotion_rules(evidence.verdict, evidence.gains, config)
-    return verdict if verdict.contrast is not None else _reject_large_loss(verdict, evidence.damage, ())
+    if verdict.contrast is not None:
+        return verdict
+    return _reject_large_loss(_reject_below_baseline(verdict, config, is_replacement), evidence.damage, ())
 
 
 def apply_safety_rules(
@@ -202,37 +219,63 @@ def apply_safety_rules(
     config: PromotionRulesConfig,
     *,
     fresh: Collection[str] = (),
+    recent: Sequence[str] = (),
     is_replacement: bool = False,
     adds_class: bool = False,
 ) -> PromotionVerdict:
     """Make the decision of `check_safety`."""
     verdict, gains, damage = evidence
-    sign = get_metric_direction(verdict.metric)
-    rows, new, old = verdict.score
-    newest = [verdict.partitions[value] for value in fresh if value in verdict.partitions]
+    parts = verdict.partitions
+    newest = [parts[value] for value in fresh if value in parts]
     # A confidence of a half or more puts the burden of proof on the candidate.
     has_adapted = damage is not None and damage.is_excused(verdict.score, newest, needs_proof=config.confidence >= 0.5)
-    is_weak = rows < MIN_ROWS or _scores_next_to_nothing(verdict)
-    if is_weak and old is not None:
-        warning = f"{rows:,} held-out rows are too little evidence to compare the versions."
-        verdict = replace(verdict, warnings=(*verdict.warnings, warning))
-    verdict = _summarize_gains(verdict, gains, config)
+    is_confirmed = damage is not None and damage.is_confirmed([parts[v] for v in recent or parts if v in parts])
+    is_weak = verdict.score.rows < MIN_ROWS or _scores_next_to_nothing(verdict)
+    verdict = _summarize_gains(_warn_of_little_evidence(verdict) if is_weak else verdict, gains, config)
     is_excused = has_adapted or is_weak or (adds_class and config.confidence < 0.5)
     verdict = _apply_limits(verdict, config, needs_gain=not is_excused)
-    if verdict.baseline is not None and not has_adapted and (old is not None or is_replacement):
-        worst = min(sign * value for value in (verdict.baseline, old) if value is not None)
-        if sign * new < worst - config.margin and not verdict.reasons:
-            return replace(verdict, reasons=("it is worse than a constant prediction",))
-    return _reject_large_loss(verdict, damage, newest)
+    if not (has_adapted and is_confirmed):
+        verdict = _reject_below_baseline(verdict, config, is_replacement)
+    verdict = _reject_large_loss(verdict, damage, newest)
+    if (
+        damage is None
+        or verdict.reasons
+        or is_confirmed
+        or adds_class
+        or not damage.is_large_elsewhere([*parts.values()])
+    ):
+        return verdict
+    reason = "it is far worse than production except on one partition, and the latest two do not agree on a change"
+    return replace(verdict, reasons=(reason,))
+
+
+def _warn_of_little_evidence(verdict: PromotionVerdict) -> PromotionVerdict:
+    warning = f"{verdict.score.rows:,} held-out {verdict.unit} are too little evidence to compare the versions."
+    return verdict if verdict.score.champion is None else replace(verdict, warnings=(*verdict.warnings, warning))
+
+
+def _reject_below_baseline(
+    verdict: PromotionVerdict, config: PromotionRulesConfig, is_replacement: bool
+) -> PromotionVerdict:
+    """Reject a candidate that loses to a constant and to any production version. A first one must lose clearly."""
+    rows, new, old = verdict.score
+    if verdict.baseline is None or verdict.reasons:
+        return verdict
+    if old is None and not is_replacement:
+        score = MetricComparison(rows, new, verdict.baseline)
+        standard_error = 1 / math.sqrt(rows)  # the highest possible for a bounded score
+        is_worse = Damage(verdict.metric, score, None, standard_error, config.margin).is_large(BASELINE_TOLERANCE)
+    else:
+        sign = get_metric_direction(verdict.metric)
+        is_worse = sign * new < min(sign * v for v in (verdict.baseline, old) if v is not None) - config.margin
+    return replace(verdict, reasons=("it is worse than a constant prediction",)) if is_worse else verdict
 
 
 def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
-    """Return whether the production version needs only the candidate's columns, and predicts the same targets."""
-    new = challenger.data.spec
-    old = champion.data.spec
+    """Return whether two versions predict the same targets."""
     describe_view = get_task(challenger.data).describe_view
     has_same_view = describe_view(challenger.data) == describe_view(champion.data)
-    return has_same_view and new.tags == old.tags and {*old.required_columns} <= {*new.required_columns}
+    return has_same_view and challenger.data.spec.tags == champion.data.spec.tags
 
 
 def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:
@@ -351,7 +394,9 @@ def apply_promotion_rules(
     """
     score = verdict.score
     reasons = []
-    if score.champion is not None and score.rows < MIN_ROWS:
+    if score.rows < MIN_ROWS and config.confidence <= 0.5:  # the score itself decides
+        verdict = _warn_of_little_evidence(verdict)
+    elif score.champion is not None and score.rows < MIN_ROWS:
         reasons.append(f"the holdout must have at least {MIN_ROWS} {verdict.unit}, but has {score.rows}")
     elif _scores_next_to_nothing(verdict):
         reasons.append(f"there is too little evidence, because both versions' {verdict.metric} is about 0")

@@ -38,7 +38,7 @@ def test_the_newest_partition_is_learned_and_a_sudden_change_is_followed(tmp_pat
     nights.run(8)
     assert nights.measure(line(99, offset=14)) > 14
     results = [nights.run(day) for day in (9, 10, 11)]
-    assert [result.decision for result in results] == ["promoted"] * 3
+    assert [result.decision for result in results] == ["kept", "promoted", "promoted"]
     assert results[0].record["window"]["plan"] == "train on partition 9, replay 8 earlier, check on held-out rows"
     assert results[-1].record["training"]["mixture"]["fast"] == 1
     assert nights.measure(line(99, offset=14)) < 3  # a fit on all days would be off by 2.9 squared
@@ -78,8 +78,9 @@ def test_a_feature_that_leaves_its_range_is_encoded_anew(tmp_path):
     )
     nights.run(3)
     assert nights.run(4).record["training"]["refit"].startswith("x has left its range of 0.00")
+    assert nights.run(5).decision == "promoted"
     assert nights.measure(day(9)) < 0.1
-    assert nights.run(5).record["training"]["refit"] is None
+    assert nights.run(6).record["training"]["refit"] is None
 
 
 @pytest.mark.parametrize("kind", ["number", "category"])
@@ -121,10 +122,13 @@ def test_quantiles_can_be_replaced_by_a_mean(tmp_path):
 
 @pytest.mark.long
 def test_features_can_be_added_and_dropped(tmp_path):
-    nights = Nights(tmp_path, {day: line(day) for day in range(1, 6)}, training=FEW_EPOCHS)
+    nights = Nights(tmp_path, {day: line(day) for day in range(1, 7)}, training=FEW_EPOCHS)
     errors = []
-    for day, features in ((3, ["x"]), (4, ["x", "z"]), (5, ["z"])):
-        assert nights.run(day, data={"features": features}).decision == "promoted"
+    for day, features in ((3, ["x"]), (4, ["x", "z"]), (6, ["z"])):
+        if day == 6:
+            assert nights.run(5, data={"features": features}).decision == "kept"
+        margin = 10.0 if day == 6 else 0.0
+        assert nights.run(day, data={"features": features}, evaluation={"margin": margin}).decision == "promoted"
         assert nights.production.data.spec.features == tuple(features)
         errors.append(nights.measure(line(99, rows=2000)))
     assert errors == pytest.approx([1, 0, 4], abs=0.5)

@@ -84,9 +84,11 @@ def test_one_partition_gives_no_probability_and_two_that_disagree_give_a_low_one
     assert two.baseline == pytest.approx(5, abs=1)
 
 
-def test_the_safety_check_excuses_only_a_model_that_is_better_on_the_new_partition(shifted):
-    changed = stack([10] * 7 + [13])
-    assert check_safety(shifted(13), shifted(10), changed, SAFETY, fresh=["7"]).reasons == ()
+def test_the_safety_check_excuses_only_a_model_that_is_better_on_the_last_two_partitions(shifted):
+    changed = stack([10] * 6 + [13, 13])
+    assert check_safety(shifted(13), shifted(10), changed, SAFETY, fresh=["6", "7"]).reasons == ()
+    odd = check_safety(shifted(13), shifted(10), stack([10] * 7 + [13]), SAFETY, fresh=["7"])
+    assert odd.reasons == ("it is worse than a constant prediction",)
     (reason,) = check_safety(shifted(13), shifted(10), stack([10] * 8), SAFETY, fresh=["7"]).reasons
     assert reason == "it is worse with a probability of 100%"
 
@@ -102,17 +104,32 @@ def test_with_few_rows_only_a_far_worse_model_is_rejected(shifted):
     assert check_safety(shifted(50), shifted(10), few, SAFETY).reasons == ("it is worse than a constant prediction",)
 
 
-def test_a_first_model_that_loses_to_the_baseline_gets_a_warning(shifted):
-    verdict = check_safety(shifted(50), None, stack([10]), SAFETY)
+def test_a_first_model_is_rejected_only_if_it_clearly_loses_to_the_baseline(shifted):
+    for clear in (
+        check_safety(shifted(50), None, stack([10], rows=2), SAFETY),
+        evaluate_candidate(shifted(13), None, stack([10]), None, PromotionRulesConfig()),
+    ):
+        assert clear.reasons == ("it is worse than a constant prediction",)
+    verdict = check_safety(shifted(12.35), None, stack([10]), SAFETY)
     assert (verdict.reasons, verdict.warnings) == (
         (),
         ("the new version's mse is worse than that of a constant prediction.",),
     )
-    assert check_safety(shifted(50), None, stack([10]), SAFETY, is_replacement=True).reasons
+    assert check_safety(shifted(12.35), None, stack([10]), SAFETY, is_replacement=True).reasons
 
 
-def test_without_rows_a_floor_cannot_be_passed(shifted):
+def test_versions_with_other_columns_are_compared_if_both_can_read_the_rows(shifted):
+    narrow = sparkdl.fit(line(0), "mlp", {"features": ["x"], "label": "y"}, training={"epochs": 30}, workers=1)
+    rows = stack([10, 10])
+    assert check_safety(narrow, shifted(10), rows, SAFETY).reasons
+    alone = evaluate_candidate(narrow, shifted(10), rows.drop_columns("z"), None, PromotionRulesConfig())
+    assert alone.reasons == ()
+    assert "cannot read the held-out rows" in alone.warnings[0]
+
+
+def test_without_rows_only_a_first_version_passes_and_only_without_a_floor(shifted):
     empty = stack([10])[:0]
+    assert "could not be checked" in check_safety(shifted(10), shifted(11), empty, SAFETY).reasons[0]
     assert check_safety(shifted(10), None, empty, SAFETY).reasons == ()
     (reason,) = check_safety(shifted(10), None, empty, replace(SAFETY, floor=1.0)).reasons
     assert "too little evidence" in reason

@@ -107,14 +107,28 @@ def test_a_tiny_gain_on_the_new_partition_excuses_no_loss(regressors, elsewhere)
 @pytest.mark.parametrize(
     ("new", "old", "fresh"),
     [
-        ([101] * 7 + [1], [1] * 7 + [101], "7"),  # the labels have moved by 10
-        ([17] * 7 + [37], [1] * 7 + [101], "7"),  # the candidate has followed by 4
+        ([101] * 6 + [1, 1], [1] * 6 + [101, 101], "67"),  # the labels have moved by 10
+        ([17] * 6 + [37, 37], [1] * 6 + [101, 101], "67"),  # the candidate has followed by 4
         ([101] * 6 + [1, 1], [65] * 6 + [5, 5], "7"),  # production had followed by 8
-        ([101, 101, 1], [1, 1, 101], "012"),
+        ([101, 1, 1], [1, 101, 101], "012"),
     ],
 )
 def test_a_candidate_that_follows_a_change_passes(regressors, new, old, fresh):
     assert check_safety(*regressors, make_rows(new, old), SAFETY, fresh=list(fresh)).reasons == ()
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "fresh"),
+    [
+        ([101] * 7 + [1], [1] * 7 + [101], "7"),
+        ([5] * 7 + [65], [1] * 7 + [101], "7"),  # the mean is better than production's
+        ([5] * 6 + [65, 5], [1] * 6 + [101, 1], "67"),  # the next partition is ordinary
+    ],
+)
+@pytest.mark.parametrize("rows", [2, 50])
+def test_a_candidate_that_follows_one_odd_partition_is_rejected(regressors, new, old, fresh, rows):
+    (reason,) = check_safety(*regressors, make_rows(new, old, rows), SAFETY, fresh=list(fresh)).reasons
+    assert "the latest two do not agree" in reason
 
 
 def test_the_margin_allows_a_large_loss(regressors):

@@ -201,7 +201,10 @@ def test_uninformative_holdout_prevents_promotion(classes: pa.Table) -> None:
     model, only = linear(two, [1, -1, 0, 0]), two.filter(pc.equal(two["y"], 1))
     with pytest.raises(DataError, match=r"auc .* same label"):
         evaluate_candidate(model, model, only, None, replace(CONFIG, metric=METRICS["auc"]()))
-    few = apply_promotion_rules(PromotionVerdict("auc", MetricComparison(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
+    verdict = PromotionVerdict("auc", MetricComparison(1, 0.7, 0.6))
+    assert apply_promotion_rules(verdict, np.array([0.1]), PromotionRulesConfig()).reasons == ()
+    assert apply_promotion_rules(verdict, np.array([-0.1]), PromotionRulesConfig()).reasons
+    few = apply_promotion_rules(verdict, np.array([0.1]), PromotionRulesConfig(confidence=0.9))
     assert few.reasons == ("the holdout must have at least 10 rows, but has 1",)
 
 
