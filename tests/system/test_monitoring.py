@@ -415,6 +415,34 @@ def test_the_request_log_is_monitored_like_scored_partitions(project, spark):
         assert (one.realized, one.estimated) == pytest.approx((other.realized, other.estimated), rel=1e-5)
 
 
+@pytest.mark.parametrize("statistics", ["strings", "list"])
+def test_a_list_of_strings_drifts_only_if_it_changes(statistics, spark, tmp_path, monkeypatch):
+    for number, (orders, longest) in enumerate([(0.5, 5)] * 4 + [(0.95, 5), (0.5, 2)]):
+        rng = np.random.default_rng(number)
+        events = [rng.choice(["order", "call"], n, p=[orders, 1 - orders]) for n in rng.integers(0, longest + 1, 300)]
+        write(tmp_path / "lake", number, {"events": events, "y": rng.random(300) < 0.5})
+    sections = {
+        "data": {"features": ["events"], "label": "y", "columns": {"events": {"kind": "categories", "length": 5}}},
+        "model": {"name": "tabular", "bags": 1, "hidden": 8, "members": 2},
+        "training": {"epochs": 1, "workers": 1},
+        "lake": {"path": "lake", "partition": "day"},
+        "registry": {"path": "registry", "name": "m"},
+        "monitor": {"path": "scored"},
+    }
+    config = from_dict(sections, folder=str(tmp_path))
+    if statistics == "list":  # as in stored versions, with a mean and a spread that no row has
+        monkeypatch.setattr("sparkdl.lake.validation.statistics._find_content", lambda *_: statistics)
+    retrain(config, day(2), spark=spark)
+    served = ServedModel(Registry.at(tmp_path / "registry", "m"))
+    for number in range(3, 6):
+        score_partition(served, day(number), str(tmp_path / "scored"), spark=spark)
+    observations = monitor(config, day(5), spark=spark).observations
+    assert max(observations[0].drift.values()) < 0.1
+    steady, mixed, shortened = ({a.column for a in each.alerts} & {*each.drift} for each in observations)
+    assert (steady, mixed) == (set(), {"events (element)"} if statistics == "strings" else set())
+    assert "events (length)" in shortened
+
+
 def compute_metric(name, model, rows, scored):
     """Compute the realized metric of day 2 without the monitor."""
     if name == "forecasting":

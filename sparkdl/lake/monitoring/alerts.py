@@ -1,7 +1,8 @@
 """The rules that turn measurements into alerts.
 
 A change raises an alert only if it exceeds a fixed limit, its sampling error, and the variation between earlier
-partitions. The last condition keeps columns such as the weather quiet.
+partitions. The last condition keeps columns such as the weather quiet. It does not apply to the comparison
+of the metric with its value at promotion, or one bad partition would excuse the next.
 """
 
 from __future__ import annotations
@@ -33,17 +34,19 @@ HISTORY = 28  # partitions that a version was trained on, and as many after them
 MIN_HISTORY = 4  # fewer partitions say too little about their variation
 EARLY_FACTOR = 5  # by which a limit is then widened instead
 STANDARD_ERRORS = 4.0
+DECLINE_ERRORS = 3.0  # standard errors, on top of the tolerance
+DECLINE_PARTITIONS = 7  # that are pooled, so that a lasting decline also shows in small ones
 CHANCE_FACTOR = 1.5  # lowers the rate of false alarms from 1e-3 per column to below 1e-4
 SCALE_LIMIT = math.log(1.25)
 MIN_EXPECTED_VALUES = 15  # whose absence makes an empty column an alert, however sparse the column is
 MIN_LABELS = 30  # fewer give an unreliable standard error
 CALIBRATION_PARTITIONS = 7
 MIN_CALIBRATION_ROWS = 200
-LABEL_KINDS = ("label", "metric")
+LABEL_KINDS = ("label", "metric", "decline")
 ORDER = attrgetter("order")
 
 Finding = tuple[str, str]  # the kind and the message of an alert
-Subject = tuple[str, str]  # "input", "prediction", "label" or "metric", and the column
+Subject = tuple[str, str]  # "input", "prediction", "label", "metric" or "decline", and the column
 
 
 class VersionFacts(NamedTuple):
@@ -131,6 +134,7 @@ class _Assessment:
         findings["prediction", "prediction"] = self._check_predictions(("prediction", "prediction"))
         findings["label", label] = self._check_labels(("label", label))
         findings["metric", label] = self._check_metric(("metric", label))
+        findings["decline", label] = None if findings["metric", label] else self._check_decline()
         found = {subject: finding for subject, finding in findings.items() if finding is not None}
         is_tested = m.rows >= self.config.evaluation.min_slice_rows and (self.learned or self.later)
         if m.slice and not is_tested:
@@ -257,6 +261,28 @@ class _Assessment:
         if sign * (center - m.realized) <= _compute_margin(m.error, values, self._tolerance * abs(center)):
             return None
         return "metric", f"{found}, instead of about {format_number(center)}."
+
+    def _check_decline(self) -> Finding | None:
+        """Compare the metric with the holdout at promotion: alone, and pooled with the version's latest partitions."""
+        m = self.now.measurement
+        if m.slice or m.realized is None or m.metric is None or self.facts.held_out is None or self.facts.is_stand_in:
+            return None
+        promoted, held_out_rows = self.facts.held_out
+        sign = get_metric_direction(m.metric)
+        limit = self._tolerance * abs(promoted)
+        if sign * (promoted - m.realized) <= limit:
+            return None
+        own = (e.measurement for e in self.later if e.measurement.version == m.version)
+        known = [(e.labeled, e.realized, e.error) for e in (*own, m) if None not in (e.realized, e.error)]
+        for count in (1, DECLINE_PARTITIONS) if m.error is not None else ():
+            rows, values, errors = np.array(known[-count:]).T
+            variance = np.average(rows * errors**2, weights=rows)  # of one row
+            noise = DECLINE_ERRORS * math.sqrt(variance * (1 / rows.sum() + 1 / max(held_out_rows, 1)))
+            value = float(np.average(values, weights=rows))
+            if rows.sum() >= MIN_LABELS and sign * (promoted - value) > limit + noise:
+                found = f"the {m.metric} is {format_number(value)} on the latest {rows.sum():,.0f} labeled rows"
+                return "decline", f"{found}, against {format_number(promoted)} at promotion."
+        return None
 
     @property
     def _tolerance(self) -> float:

@@ -13,12 +13,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.normalize import null_mask, parse_floats
+from sparkdl.data.io.normalize import null_mask, parse_floats, trim_and_mask_missing
 from sparkdl.lake.monitoring.reading import ColumnReader
 from sparkdl.lake.validation.distribution import TOP_CATEGORIES, CategoryCounts, ColumnHistogram, NumericHistogram
 
 # The positions of a column's sums. The counts of its buckets come first.
 RARE = TOP_CATEGORIES
+UNREAD = RARE  # of a column without a histogram: missing for the model, but present in the training statistics
 MISSING, UNKNOWN, NONZERO, LOG, SQUARED_LOG = range(RARE + 1, RARE + 6)
 SIZE = SQUARED_LOG + 1
 MIN_SCALE_ROWS = 10
@@ -101,11 +102,8 @@ class ColumnReference:
     def expected_shares(self) -> Mapping[str, float]:
         """The fractions of missing and of unknown values to expect in new rows from the same distribution."""
         histogram = self.histogram
-        total = max(1.0, histogram.total_row_count)
-        unknown = 0
-        if isinstance(histogram, CategoryCounts):  # Good-Turing: values that occurred once predict the unseen ones
-            unknown = histogram.others + sum(count == 1 for count in histogram.counts.values())
-        return {"missing": histogram.missing / total, "unknown": unknown / total}
+        unknown = histogram.expected_unseen_share if isinstance(histogram, CategoryCounts) else 0.0
+        return {"missing": histogram.missing / max(1.0, histogram.total_row_count), "unknown": unknown}
 
     def encode(self, stored: pa.Array) -> EncodedColumn:
         """Encode the stored values. Without a reader, it only matters which of them are null."""
@@ -121,7 +119,10 @@ class ColumnReference:
             # Numbers that training read from text have no histogram, but their unit can still change.
             has_scale = self.reader is not None and not self.reader.reads_times
             logs = _compute_log_magnitudes(_to_floats(values)) if has_scale else no_logs
-            return EncodedColumn(np.where(is_missing, MISSING, 0), np.zeros(len(values), bool), logs)
+            buckets = np.where(is_missing, MISSING, 0)
+            if self.reader is not None and histogram.counts[0]:
+                buckets[is_missing & ~null_mask(trim_and_mask_missing(stored, self.reader.missing))] = UNREAD
+            return EncodedColumn(buckets, np.zeros(len(values), bool), logs)
         x = self._round(_to_floats(values))
         is_present = np.isfinite(x)
         low, high = self._round(np.array(self.limits or (histogram.low, histogram.high), np.float64))
@@ -155,8 +156,9 @@ class ColumnReference:
             counts = dict(zip(before.counts, map(int, sums[:RARE]), strict=False))
             comparison = before.compare_with(CategoryCounts(counts, missing, int(sums[RARE])))
         else:
-            buckets = tuple(sums[: len(before.counts)].tolist())
-            comparison = before.compare_with(NumericHistogram(before.edges, buckets, missing))
+            first, *others = sums[: len(before.counts)].tolist()
+            comparison = before.compare_with(NumericHistogram(before.edges, (first + sums[UNREAD], *others), missing))
+            missing += int(sums[UNREAD])
         rows = int(sums[:UNKNOWN].sum())
         unknown = float(sums[UNKNOWN]) / rows
         result = ColumnMeasurement(rows, comparison.stability, comparison.chance, missing / rows, unknown)

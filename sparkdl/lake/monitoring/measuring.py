@@ -262,7 +262,8 @@ def _encode_summaries(columns: Mapping[Key, pa.ChunkedArray], reference: Version
         if values is None or (content == "image" and _has_placeholders(values)):
             continue
         for summary, numbers in summarize_column(name, content, values.combine_chunks()).items():
-            encoded[summary] = reference.columns[summary].encode(numbers)
+            if summary in reference.columns:
+                encoded[summary] = reference.columns[summary].encode(numbers)
     return encoded
 
 

@@ -18,6 +18,7 @@ from sparkdl.lake.monitoring.reading import create_reader
 from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.runner import STATISTICS
+from sparkdl.lake.validation.distribution import CategoryCounts
 from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.lake.validation.summaries import Content, name_summaries
 from sparkdl.nn import unwrap_loss
@@ -93,16 +94,21 @@ def _describe_version(
         if name in spec.features or name in spec.entries
     }
     contents = {name: content for name, content in statistics.contents.items() if name in columns}
-    columns |= {name: ColumnReference(statistics.columns[name], None) for name in name_summaries(contents)}
+    for name in name_summaries(contents):
+        histogram = statistics.columns[name]
+        if histogram.missing < histogram.total_row_count:  # a list of strings has no mean, and raw pixels no height
+            reader = create_reader(model.data, name, histogram) if isinstance(histogram, CategoryCounts) else None
+            columns[name] = ColumnReference.from_histogram(histogram, reader, None)
     scorer = create_scorer(model)
     evaluation = version.about.get("evaluation", {})
     score = evaluation["score"] if scorer and evaluation.get("metric") == scorer.name else {}
+    has_score = score.get("rows") and isinstance(score["challenger"], float)
     return VersionReference(
         columns,
         scorer,
         has_classes=bool(Scorer(model.model, model.params, model.data).classes),
         trained_until=trained[-1] if trained else None,
-        held_out=(score["challenger"], score["rows"]) if isinstance(score.get("challenger"), float) else None,
+        held_out=(score["challenger"], score["rows"]) if has_score else None,
         contents=contents,
     )
 

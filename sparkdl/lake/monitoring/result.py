@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -21,8 +21,9 @@ class Alert:
 
     Attributes:
         kind: "missing", "scale", "unknown" or "drift" for an input; "prediction"; "label" for classes that the version
-            lacks; "metric" if the labels show that the predictions have become worse; or "stale_predictions" or
-            "stale_retraining" if scoring or retraining has fallen behind.
+            lacks; "metric" if the labels show that the predictions have become worse; "decline" if they are worse
+            than at promotion, but not worse than partitions vary; or "stale_predictions" or "stale_retraining" if
+            scoring or retraining has fallen behind.
         column: The input or label column, or the column of the predictions. It is "" for a late job.
         message: The finding as a sentence.
         partition: The partition of the predictions, or `as_of` for a late job.
@@ -125,18 +126,24 @@ class MonitorResult:
     def __repr__(self) -> str:
         latest = [each for each in self.observations if not each.slice][-MAX_PRINTED_ROWS:]
         metric = (latest[-1].metric if latest else None) or "metric"
-        header = ("partition", "version", "rows", "input drift", "prediction drift", "labeled", metric, "estimated")
-        table: list[tuple[str, ...]] = [header]
+        header = ("partition", "version", "rows", "input", "input drift", "prediction drift")
+        table: list[tuple[str, ...]] = [(*header, "labeled", metric, "estimated")]
         for each in latest:
-            drift = (_format(value, ".3f") for value in (max(each.drift.values(), default=None), each.prediction_drift))
+            name = choose_drifting_input(each.drift, [alert.column for alert in each.alerts])
+            drift = (_format(value, ".3f") for value in (each.drift.get(name), each.prediction_drift))
             estimated = "invalid" if each.estimate_problem else _format(each.estimated, ".4g")
             realized = _format(each.realized, ".4g")
-            inputs = (each.partition, each.version, f"{each.rows:,}", *drift)
+            inputs = (each.partition, each.version, f"{each.rows:,}", name, *drift)
             table.append((*inputs, f"{each.labeled:,}", realized, estimated))
-        lines = [format_table(table, align="<<>"), "", *(f"note: {note}" for note in self.notes)]
+        lines = [format_table(table, align="<<><>"), "", *(f"note: {note}" for note in self.notes)]
         if latest and latest[-1].estimate_problem:
             lines.append(f"note: The latest estimate is invalid, because {latest[-1].estimate_problem}.")
         return "\n".join([*lines, *([f"alert: {alert}" for alert in self.alerts] or ["No alerts."])])
+
+
+def choose_drifting_input(drift: Mapping[str, float], alerted: Collection[str]) -> str:
+    """Name the input with the largest drift. One with an alert comes first, so that the weather does not hide it."""
+    return max(drift, key=lambda name: (name in alerted, drift[name]), default="")
 
 
 def _format(value: float | None, style: str) -> str:

@@ -58,6 +58,8 @@ from sparkdl.train.metrics import MeanAbsoluteError
 
 MAX_PARTITIONS = 400  # the latest ones are monitored
 IGNORED = " ignored"  # follows the digest of predictions whose own labels were not used
+# Files without this key counted other values as missing than the training statistics did.
+MISSING_AS_TRAINED = "missing_as_trained"
 PREDICTIONS = "the stored predictions"
 SCORING_ADVICE = "Set monitor.path to the output of `sparkdl predict --registry` or `sparkdl serve --log`."
 
@@ -82,14 +84,19 @@ class MonitorState:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> MonitorState:
-        """Restore the result of `to_json`."""
+        """Restore the result of `to_json`. A partition whose drift may be false is no longer current."""
         measurements, before = ([*map(Measurement.from_json, data[name])] for name in ("measurements", "before"))
         versions = {name: VersionFacts(*facts) for name, facts in data["versions"].items()}
-        return cls(data["settings"], data["digests"], measurements, before, versions)
+        digests = dict(data["digests"])
+        if MISSING_AS_TRAINED not in data:
+            for value in {m.partition for m in measurements if _has_drifted_by_missing(m, versions[m.version])}:
+                digests[value] = [f"outdated {digests[value][0]}", digests[value][1]]
+        return cls(data["settings"], digests, measurements, before, versions)
 
     def to_json(self) -> dict[str, Any]:
         """Convert the state to a JSON-compatible dict."""
-        return vars(self) | {name: [*map(vars, getattr(self, name))] for name in ("measurements", "before")}
+        lists = {name: [*map(vars, getattr(self, name))] for name in ("measurements", "before")}
+        return vars(self) | lists | {MISSING_AS_TRAINED: True}
 
     def is_current(self, value: str, digest: str, labels: Mapping[str, str], skipped: set[str]) -> bool:
         """Return whether a partition was measured with these digests, and without the labels of `skipped` partitions.
@@ -422,6 +429,13 @@ def _count_label_partitions(outcome: Outcome, listing: Manifest) -> int:
         return outcome.partitions
     spacing: timedelta = median_high(later - earlier for earlier, later in pairwise(times))
     return math.ceil(timedelta(days=outcome.days) / spacing)
+
+
+def _has_drifted_by_missing(m: Measurement, facts: VersionFacts) -> bool:
+    """Return whether an input has drifted, and has another share of missing values than in training."""
+    shares = facts.expected_shares
+    drifted = (name for name, column in m.columns.items() if column.drift > column.chance and name in shares)
+    return any(m.columns[name].missing != shares[name]["missing"] for name in drifted)
 
 
 def _select_version() -> Column:

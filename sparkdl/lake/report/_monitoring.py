@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sparkdl.lake.formatting import format_number
+from sparkdl.lake.monitoring.result import choose_drifting_input
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
 
@@ -25,6 +26,8 @@ Observation = Mapping[str, Any]
 def render_monitoring(result: Mapping[str, Any]) -> str:
     """Render the JSON form of a `MonitorResult` as HTML."""
     observations = [UNMEASURED | each for each in result.get("observations", ())]
+    for each in observations:
+        each["input"] = choose_drifting_input(each["drift"], [alert.get("column") for alert in each["alerts"]])
     overall = [each for each in observations if not each["slice"]]
     dates = [each["partition"] for each in overall]
     recent = list(dict.fromkeys(dates))[-SLICED_PARTITIONS:]
@@ -40,7 +43,7 @@ def render_monitoring(result: Mapping[str, Any]) -> str:
             draw_line_chart(dates, _list_metric_series(overall, metric), f"The {metric} in production"),
         ),
         (
-            "Input drift (highest PSI of any column)",
+            "Input drift (PSI of the input in the table)",
             {"high": "alert"},
             draw_bar_chart(dates, _list_input_bars(overall), "Input drift"),
         ),
@@ -74,7 +77,8 @@ def _list_input_bars(observations: Sequence[Observation]) -> list[ChartPoint]:
     bars = []
     for i, each in enumerate(observations):
         if each["drift"]:
-            name, value = max(each["drift"].items(), key=lambda item: item[1])
+            name = each["input"]
+            value = each["drift"][name]
             style = _choose_style(each, INPUT_KINDS)
             bars.append(ChartPoint(i, value, style, f"{each['partition']}: {name} {value:.2f}"))
     return bars

@@ -151,14 +151,20 @@ def test_row_samples_of_a_manifest_tell_a_deletion_from_a_repair(release, produc
 
 
 @releases_with("production")
-@pytest.mark.parametrize("is_cached", [True, False], ids=["measurements", "request_log"])
-def test_monitoring_gives_the_same_results(release, production, is_cached, spark):
+@pytest.mark.parametrize("stored", ["measurements", "measurements_without_a_neighbor", "request_log"])
+def test_monitoring_gives_the_same_results(release, production, stored, spark):
+    """Stored measurements are used, unless they have ignored a neighboring day that may hold labels of requests."""
     (recorded,) = production.glob("registry/golden/monitor/*")
-    if is_cached:  # the folder is named after the log's path, which has changed
+    if stored != "request_log":  # the folder is named after the log's path, which has changed
         registry = sparkdl.lake.Registry.at(str(production / "registry"), "golden")
         recorded.rename(MonitorStore(registry, str(production / "log")).folder)
-    result = sparkdl.lake.monitor(releases.configure_production(production), releases.DAYS[3], spark=spark)
-    assert list(result.read) == ([] if is_cached else [releases.DAYS[3]])
+    is_right = stored == "measurements_without_a_neighbor"
+    if is_right:
+        shutil.rmtree(production / f"lake/day={releases.DAYS[2]}")
+    config = releases.configure_production(production)
+    result = sparkdl.lake.monitor(config, releases.DAYS[3], spark=spark)
+    assert list(result.read) == ([] if is_right else [releases.DAYS[3]])
+    assert not sparkdl.lake.monitor(config, releases.DAYS[3], spark=spark).read
     expected = read_expected(release, "production/monitor")
     assert releases.summarize_monitoring(result) == {key: pytest.approx(row) for key, row in expected.items()}
 

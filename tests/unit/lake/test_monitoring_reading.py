@@ -8,7 +8,7 @@ import pytest
 
 import sparkdl
 from sparkdl.data import Category, Number, Time
-from sparkdl.lake.monitoring.inputs import MISSING, ColumnReference
+from sparkdl.lake.monitoring.inputs import MISSING, UNREAD, ColumnReference
 from sparkdl.lake.monitoring.reading import create_reader
 from sparkdl.lake.validation.distribution import CategoryCounts, NumericHistogram
 
@@ -79,9 +79,28 @@ def test_large_codes_match_although_spark_prints_them_with_an_exponent(data):
 
 def test_formats_and_markers_are_those_of_the_model(data):
     price = describe(data, "price", PRESENT).encode(pa.array(["1.234,5", "free", "gone"]))
-    assert (price.buckets.tolist(), price.logs[0]) == ([0, MISSING, MISSING], pytest.approx(np.log(1234.5)))
+    assert (price.buckets.tolist(), price.logs[0]) == ([0, UNREAD, MISSING], pytest.approx(np.log(1234.5)))
     when = describe(data, "when", PRESENT).encode(pa.array(["2024-01-31T10:00:00Z", "NaT", "soon"]))
-    assert (when.buckets.tolist(), np.isnan(when.logs).all()) == ([0, MISSING, MISSING], True)
+    assert (when.buckets.tolist(), np.isnan(when.logs).all()) == ([0, UNREAD, UNREAD], True)
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "has_drifted"),
+    [("price", ["2,5", "free"], False), ("when", ["2024-01-31", "NaT"], False), ("price", ["2,5", "gone"], True)],
+)
+def test_markers_that_the_training_statistics_count_as_present_are_no_drift(data, name, values, has_drifted):
+    column = describe(data, name, PRESENT)
+    measured = column.measure(column.encode(pa.array(20 * values)).add_up(np.arange(40)))
+    assert (measured.drift > 0.01, measured.missing) == (has_drifted, 0.5)
+
+
+@pytest.mark.parametrize("categories", [500, 1000, 3000, 10**9])
+def test_categories_that_are_too_rare_to_store_are_expected_to_be_unseen(data, categories):
+    old, new = np.random.default_rng(0).integers(categories, size=(2, 3000)).astype(str).tolist()
+    column = describe(data, "city", CategoryCounts({}, 0).plus(CategoryCounts(Counter(old), 0)).drop_rare(3))
+    measured = column.measure(column.encode(pa.array(new)).add_up(np.arange(3000)))
+    assert measured.unknown == pytest.approx(column.expected_shares["unknown"], abs=0.04)
+    assert measured.drift < 0.1
 
 
 def test_a_model_without_column_kinds_reads_booleans_and_short_decimals():

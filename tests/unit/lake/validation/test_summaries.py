@@ -1,5 +1,7 @@
 """The numbers that stand for images, lists and texts in the checks and the monitor."""
 
+import json
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -48,6 +50,16 @@ def test_a_damaged_image_has_no_summaries_and_raw_pixels_have_no_size():
 )
 def test_a_list_has_its_length_and_the_moments_of_its_numbers(values):
     np.testing.assert_array_equal(list(summarize("list", values).values()), [[3, NAN, 0], [2, NAN, NAN], [1, NAN, NAN]])
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_a_list_of_strings_has_its_length_and_any_one_of_its_elements(is_logged):
+    lists = [None, [], [None, "a"], *(["first", str(i), "last"] for i in range(300))]
+    values = pa.array([json.dumps(each) for each in lists] if is_logged else lists)
+    lengths, elements = summarize_column("x", "strings", values).values()
+    np.testing.assert_array_equal(lengths[:4], [NAN, 0, 2, 3])
+    assert elements[:3].to_pylist() == [None, None, "a"]
+    assert [elements.to_pylist().count(each) for each in ("first", "last")] == pytest.approx([100, 100], abs=25)
 
 
 def test_texts_and_lists_of_words_have_only_a_length():
