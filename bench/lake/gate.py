@@ -5,9 +5,9 @@ python -m bench.lake.gate --metric auc         or accuracy, log_loss or r2; a te
 python -m bench.lake.gate --policy holdout
 
 Both versions see the labels' signal with an error of their own, which is 15 % of production's mean squared error. A
-worse candidate has more of it, on all partitions or on the oldest one. With heavy tails, each row's errors have a
-log-normal scale, and 1 % of the rows cause a third of the squared error. In a sudden change, the labels of the last
-two partitions move by three times the RMSE, and the candidate follows. Each cell is the percentage of rejections with light
+worse candidate has more of it, on all partitions or on the oldest one. With heavy tails, each row's errors have a log-
+normal scale, and 1 % of the rows cause a third of the squared error. In a sudden change, the labels of the last two
+partitions move by three times the RMSE, and the candidate follows. Each cell is the percentage of rejections with light
 and with heavy tails. For classifiers, the factors describe the squared error of the log-odds and not the metric.
 """
 

@@ -130,7 +130,7 @@ class DataQualityChecksConfig:
         drift: Limits on a feature's population stability index, applied if it is higher than in all recent runs.
         label_drift: Like `drift`, for the label.
         ranges: Expected (minimum, maximum) by column. Defaults to the range seen in training.
-        quarantine: Whether to leave out partitions whose labels are clearly broken.
+        quarantine: Whether to leave out partitions whose labels or features are clearly broken.
         accept: Partitions that are never quarantined.
         exclude: Partitions that are never trained or evaluated on.
         warn_on_expiry: Whether a run also reports versions that hold rows which have expired from the old end of the
@@ -159,7 +159,8 @@ class PromotionRulesConfig:
     Args:
         holdout: Under the holdout policy, the number of latest partitions to evaluate the new and production versions
             on. A later run trains on them. With 0, the held-out rows of the new partitions are used.
-        holdout_fraction: Fraction of each partition's rows, chosen by hash, that is never trained on.
+        holdout_fraction: Fraction of each partition's rows, chosen by hash, that is not trained on. If it is not set,
+            up to 0.25 is held out where the comparison would otherwise have under 100 rows.
         metric: Metric to compare. Defaults to log loss for classification, mean squared error for regression and the
             pinball loss for quantiles.
         margin: How much worse the new version's metric may be.
@@ -198,7 +199,8 @@ class RegistryConfig:
     Args:
         path: Root folder, on a local disk, HDFS or an object store.
         name: Model name, used as the subfolder.
-        keep: Number of recent versions to keep, in addition to the production version and its parent.
+        keep: Number of recent versions to keep, in addition to the production version and its parent. If it is not
+            set, the versions that `lake.label_delay` requires are kept too.
         optimizer_state: Whether to store the optimizer state and continue from it in the next run. With Adam this
             triples the size of a version.
         mlflow: MLflow tracking URI. If set, the production version is registered there with the alias "champion".
