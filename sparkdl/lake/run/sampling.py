@@ -7,15 +7,18 @@ from dataclasses import dataclass, replace
 from statistics import mean
 
 import pyarrow as pa
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
+from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.manifest import Manifest, parse_row_count
 from sparkdl.lake.partitions.rows import collect_together, sample_partitions, split_by_partition
 from sparkdl.lake.partitions.window import RECENT_PARTITIONS
 from sparkdl.lake.run.selection import RetrainingDataSource, Selection
-from sparkdl.lake.validation.surprises import SurpriseFinder
+from sparkdl.lake.validation.surprises import MIN_PARTITIONS, SurpriseFinder
 
 # A finding is confirmed on this many partitions, which show weekly and monthly patterns.
 COMPARED_PARTITIONS = 62
@@ -48,7 +51,7 @@ class PartitionSampler:
         usable = [value for value in selection.listing.partition_values if value not in selection.skipped]
         new = [value for value in usable if value in unknown][-COMPARED_PARTITIONS:]
         learned = [value for value in usable if value in known][-COMPARED_PARTITIONS:]
-        if not new:
+        if not new or (not learned and len(new) < MIN_PARTITIONS):
             return {}
         finder = SurpriseFinder(self.config.data.spec, profile.kinds, self.config.checks.ranges, self.model)
         recent = learned[1 - RECENT_PARTITIONS :]
@@ -69,10 +72,12 @@ class PartitionSampler:
         fractions = usual | self._choose_fractions(selection, new)
         holdout_fraction = self.config.evaluation.holdout_fraction or 1
         held_fractions = fractions | {value: fraction / holdout_fraction for value, fraction in usual.items()}
-        frames = [
-            sample_partitions(rows.train, fractions, "sample"),
-            sample_partitions(rows.holdout, held_fractions, "sample"),
-        ]
+        frames = [sample_partitions(rows.train, fractions, "sample"), sample_partitions(rows.holdout, held_fractions)]
+        if self.model is None and isinstance(rows.train, DataFrame):  # only the nulls of images and lists are needed
+            assert selection.report.profile is not None
+            names = {*selection.report.profile.kinds.others} & {*rows.train.columns}
+            flags = {name: F.when(quote_column(name).isNotNull(), True) for name in names}
+            frames = [df.withColumns(flags) if flags else df for df in frames]
         train, held = map(split_by_partition, collect_together(frames))
         both = {value: [part[value] for part in (train, held) if value in part] for value in values}
         tables = {value: pa.concat_tables(parts) for value, parts in both.items() if parts}

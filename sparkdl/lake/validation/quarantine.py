@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -14,7 +15,7 @@ from sparkdl.lake.partitions.manifest import Manifest, Partition, format_partiti
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.status import QuarantineEntry
 
-LASTING_PARTITIONS = 3  # this many surprising partitions in a row are a real change
+LASTING_PARTITIONS = 3  # this many like surprises in a row are a real change, as are twice as many of any kind
 
 MAX_DELETED_SHARE = 0.5  # a held partition may lose this share of its rows and stay held, as with a sketch
 
@@ -144,9 +145,12 @@ class Quarantine:
 
     def add_surprises(self, reasons: Mapping[str, str], *, trusted: Collection[str] = ()) -> bool:
         """Quarantine surprises unless they are `trusted`, last or recur. Return whether `skipped` changed."""
-        stretches = self._group_consecutive({*self._select_undecided(reasons), *self._changing})
-        lasts = (values for values in stretches if len(values) >= LASTING_PARTITIONS or self._changing & {*values})
-        self.lasting = [value for values in lasts for value in values if value in reasons]
+        self.lasting = []
+        for values in self._group_consecutive({*self._select_undecided(reasons), *self._changing}):
+            kinds = {value: _classify_finding(reasons[value]) for value in values if value in reasons}
+            counts = Counter(kinds.values())
+            is_settled = len(values) >= 2 * LASTING_PARTITIONS or self._changing & {*values}
+            self.lasting += [value for value, kind in kinds.items() if is_settled or counts[kind] >= LASTING_PARTITIONS]
         recurring = self._find_recurring(reasons)
         released = recurring & self._earlier.keys() - self._reopened
         self._reopened |= released
@@ -157,7 +161,7 @@ class Quarantine:
         """Find the partitions in which one kind of finding occurs three times at equal intervals, as on Sundays."""
         positions = {value: i for i, value in enumerate(self._listing.partition_values)}
         findings = {value: entry.reason for value, entry in self._earlier.items() if not entry.version} | {**reasons}
-        kinds = {positions[v]: re.sub(r"[-\d.,]", "", reason) for v, reason in findings.items() if v in positions}
+        kinds = {positions[v]: _classify_finding(reason) for v, reason in findings.items() if v in positions}
         recurring = set[int]()
         for last in (positions[value] for value in reasons):
             for middle in (i for i in kinds if i < last):
@@ -231,3 +235,8 @@ class Quarantine:
             }
         except DataError as e:
             raise ConfigError(str(e)) from None
+
+
+def _classify_finding(reason: str) -> str:
+    """Reduce a reason to what two partitions with the same change share: the part before a colon, without figures."""
+    return re.sub(r" -?[\d.,]+", "", reason.partition(":")[0])

@@ -31,6 +31,7 @@ KEPT_CORRELATION = 0.25  # a partition with more than this share of the usual co
 EMERGING_FACTOR = 3.0  # by which the share of a class has grown, so that the model may not have learned it yet
 DAILY_VARIATION = 0.1  # of the correlation between sound partitions, beyond its sampling error
 LABEL_FACTOR = 1.6  # by which the scale of the labels must differ from that of the most similar partition
+CONTRADICTION = "its labels do not match the predictions"
 MIN_PARTITIONS = 5  # for a comparison of new partitions with each other
 
 
@@ -104,7 +105,7 @@ class SurpriseFinder:
             elif name in self.kinds.categories and has_unseen_categories(values, others):
                 yield f"nearly all of its values of {name} are unseen"
             elif is_unexpected and (text := describe_odd_numbers(values, others)):
-                yield f"its values of {name} {text}"
+                yield f"{name} seems to have another unit: its values {text}"
         yield from self._iter_label_reasons(new, usual, unseen)
 
     def _iter_label_reasons(self, new: _Sample, usual: Sequence[_Sample], unseen: Sequence[_Scored]) -> Iterator[str]:
@@ -114,7 +115,7 @@ class SurpriseFinder:
             if reason := _describe_lost_correlation(scored, reference, unseen):
                 yield reason
             elif self.model._task.is_classification and _has_swapped_classes(new.scored, reference):
-                yield "its labels are the opposite of the predicted classes"
+                yield f"{CONTRADICTION}: the classes seem to be swapped"
         for name in (name for name in self.spec.label_columns if name in self.kinds.numbers):
             values, *others = (sample.columns[name] for sample in (new, *usual))
             if new.scored and reference:
@@ -145,7 +146,7 @@ def _describe_lost_correlation(new: _Scored, learned: Sequence[_Scored], unseen:
     if (unseen_rows := sum(len(scored.targets) - 1 for scored in unseen)) >= MIN_ROWS:
         lowest = _correlate(unseen) - DAILY_VARIATION - 2 / math.sqrt(unseen_rows)
         is_lost = lowest > 0 and found < min(KEPT_CORRELATION * lowest, lowest - 3 / math.sqrt(count))
-    reason = f"its labels correlate with the predictions by {found:.2f}, instead of {typical:.2f}"
+    reason = f"{CONTRADICTION}: they correlate by {found:.2f}, instead of {typical:.2f}"
     return reason if is_reversed or is_lost else None
 
 

@@ -8,9 +8,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.validation._labels import PartitionLabels, find_ruined_labels
 from sparkdl.lake.validation.distribution import CategoryCounts
+from sparkdl.lake.validation.quarantine import Quarantine
 from tests.support.lakes import Nights, line
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -18,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 FAULTS = {
     "all of its 300 labels are 0": lambda y: 0 * y,
     "300 of its 300 rows have no label": lambda y: np.nan * y,
-    "its labels correlate with the predictions by": np.random.default_rng(0).permutation,
+    "its labels do not match the predictions": np.random.default_rng(0).permutation,
     "its labels are 100 times larger than usual": lambda y: 100 * y,
 }
 LINEAR = {"model": {"name": None, "bags": None, "layers": [{"kind": "dense", "units": 1}]}, "training": {"epochs": 1}}
@@ -73,6 +76,14 @@ def test_an_odd_day_of_20_rows_is_held_until_the_next_two_agree(tmp_path, policy
     results = [nights.run(day, training={"epochs": 1}) for day in (9, 10, 11)]
     assert [list_quarantined(result) for result in results] == [["9"], ["9", "10"], []]
     assert [result.decision for result in results[:2]] == ["quarantined"] * 2
+
+
+def test_three_odd_days_that_disagree_are_no_lasting_change():
+    listing = Manifest("files", "int", tuple(Partition(str(day), "") for day in range(5)))
+    quarantine = Quarantine(DataQualityChecksConfig(), listing)
+    reasons = {"1": "its labels are 5 times larger than usual", "2": "its labels are 9.5 times smaller than usual"}
+    quarantine.add_surprises(reasons | {"3": "its labels are 4.8 times larger than usual"})
+    assert (quarantine.skipped, quarantine.lasting) == ({"1", "2", "3"}, [])
 
 
 @pytest.mark.long
