@@ -116,7 +116,8 @@ def train_candidate(
             on_start=on_training_start,
         )
     except (ConfigError, DataError, ModelFormatError) as e:
-        if parent_version is not None and has_architecture_changed(config, parent_version):
+        is_foreign = parent_version is not None and "added" in parent_version.about and isinstance(e, ModelFormatError)
+        if parent_version is not None and (is_foreign or has_architecture_changed(config, parent_version)):
             raise ConfigError(
                 f"{e} The features or network differ from version {parent_version.name}. To initialize new weights, "
                 "use --from-scratch (from_scratch=True in Python)."
