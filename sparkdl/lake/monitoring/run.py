@@ -60,6 +60,7 @@ MAX_PARTITIONS = 400  # the latest ones are monitored
 IGNORED = " ignored"  # follows the digest of predictions whose own labels were not used
 # Files without this key counted other values as missing than the training statistics did.
 MISSING_AS_TRAINED = "missing_as_trained"
+MISSING_TOLERANCE = 0.01  # a share of rows that is too small to cause a drift
 PREDICTIONS = "the stored predictions"
 SCORING_ADVICE = "Set monitor.path to the output of `sparkdl predict --registry` or `sparkdl serve --log`."
 
@@ -435,7 +436,7 @@ def _has_drifted_by_missing(m: Measurement, facts: VersionFacts) -> bool:
     """Return whether an input has drifted, and has another share of missing values than in training."""
     shares = facts.expected_shares
     drifted = (name for name, column in m.columns.items() if column.drift > column.chance and name in shares)
-    return any(m.columns[name].missing != shares[name]["missing"] for name in drifted)
+    return any(abs(m.columns[name].missing - shares[name]["missing"]) > MISSING_TOLERANCE for name in drifted)
 
 
 def _select_version() -> Column:

@@ -103,7 +103,7 @@ def test_the_tables_name_the_drifting_input(drift, name, shown):
 
 @pytest.mark.parametrize(
     ("drift", "missing", "expected", "is_right"),
-    [(17.0, 0.0, 1.0, False), (2.4, 0.3, 0.0, False), (0.01, 0.31, 0.3, True), (2.4, 0.0, 0.0, True)],
+    [(17.0, 0.0, 1.0, False), (2.4, 0.3, 0.0, False), (0.01, 0.32, 0.3, True), (2.4, 0.0, 0.002, True)],
     ids=["mean of strings", "markers", "steady", "real drift"],
 )
 def test_a_stored_drift_that_may_be_false_is_measured_again_once(drift, missing, expected, is_right):
