@@ -19,6 +19,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import pandas as pd
+from pyspark import SparkContext, accumulators
 
 import sparkdl
 from sparkdl.api.filesystem import resolve_filesystem
@@ -83,6 +84,7 @@ class Store:
         if not pid:
             code = 1
             try:
+                _receive_accumulators()
                 calls = self._send_signal_at(number, moment)
                 result = self.run(words)
                 os.write(2, result.text.encode())
@@ -112,8 +114,9 @@ class Store:
         def watch(event, arguments):
             if event in ("os.rename", "os.remove", "os.rmdir"):
                 path = os.fsdecode(arguments[0])
-                is_in_tree = event != "os.rename" and arguments[1] not in (None, -1)  # rmtree passes relative names
-                if path.startswith(self.url) or (is_in_tree and "://" not in self.url):
+                if event != "os.rename" and arguments[1] not in (None, -1):  # rmtree passes relative names
+                    path = os.readlink(f"/proc/self/fd/{arguments[1]}")
+                if path.startswith(self.url):
                     count()
 
         def watch_method(method):
@@ -154,6 +157,15 @@ class Bucket(Store):
             code = process.wait(TIMEOUT_S)
         assert len(calls) >= moment or code == 0
         return len(calls) >= moment
+
+
+def _receive_accumulators():
+    """Give a fork its own server for Spark's accumulators, whose updates would otherwise reach the parent."""
+    if (context := SparkContext._active_spark_context) is not None:
+        token = context._gateway.gateway_parameters.auth_token
+        address = accumulators._start_update_server(token, False, None).server_address
+        context._javaAccumulator = context._jvm.PythonAccumulatorV2(*address, token)
+        context._jsc.sc().register(context._javaAccumulator)
 
 
 def rewrite_rows(path):
