@@ -119,7 +119,8 @@ def test_a_first_model_is_rejected_only_if_it_clearly_loses_to_the_baseline(shif
 
 
 def test_versions_with_other_columns_are_compared_if_both_can_read_the_rows(shifted):
-    narrow = sparkdl.fit(line(0), "mlp", {"features": ["x"], "label": "y"}, training={"epochs": 30}, workers=1)
+    spec = sparkdl.DataSpec(("x",), "y", task="regression")
+    narrow = sparkdl.fit(line(0), "mlp", spec, training={"epochs": 30}, workers=1)
     rows = stack([10, 10])
     assert check_safety(narrow, shifted(10), rows, SAFETY).reasons
     alone = evaluate_candidate(narrow, shifted(10), rows.drop_columns("z"), None, PromotionRulesConfig())
