@@ -21,6 +21,7 @@ from sparkdl.cli._output_files import check_output_file, is_replaceable
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError, reraise_as
 from sparkdl.nn.codec import encode
+from sparkdl.storage.access import copy_access
 from sparkdl.storage.files import LocalFiles, to_local_path
 from sparkdl.storage.location import METRICS_FILE, REPORT_FILE
 from sparkdl.storage.outputs import write_file
@@ -142,6 +143,8 @@ def save_metrics(metrics: Mapping[str, Any], path: str, output: OutputConfig) ->
     overwrite = output.overwrite and output.metrics is not None
     files = resolve_filesystem(path)
     write_file(files, path, encode_json(metrics), is_metrics_file, overwrite=overwrite, option=OVERWRITE)
+    if output.metrics is None:
+        _copy_model_access(path)
 
 
 def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
@@ -149,7 +152,13 @@ def save_report(model: TrainedModel, folder: str, data: Any) -> str | None:
     path = posixpath.join(folder, REPORT_FILE)
     try:
         build_shareable_report(model, data).save(path)
+        _copy_model_access(path)
     except Exception as e:
         log.warning("the report of the model could not be written: %s: %s", type(e).__name__, e)
         return None
     return path
+
+
+def _copy_model_access(path: str) -> None:
+    """Restrict a file in a model's folder like the model."""
+    copy_access(resolve_filesystem(path), posixpath.join(posixpath.dirname(path), "model.json"), path)

@@ -48,6 +48,15 @@ def test_sibling_models_keep_separate_metrics(rows: str, tmp_path: Path) -> None
     assert {p.name for p in tmp_path.iterdir()} == {"a", "b", "rows.parquet"}
 
 
+def test_overwriting_keeps_the_report_and_the_metrics_as_restricted_as_the_model(rows: str, tmp_path: Path) -> None:
+    folder = tmp_path / "model"
+    train(rows, {"model": folder})
+    for path in folder.iterdir():
+        path.chmod(0o600)
+    train(rows, {"model": folder, "overwrite": True})
+    assert [(folder / name).stat().st_mode & 0o777 for name in ("report.html", "metrics.json")] == [0o600, 0o600]
+
+
 @pytest.mark.parametrize("name", ["model", "metrics"])
 def test_existing_output_is_rejected_before_reading_data(tmp_path: Path, name: str) -> None:
     (tmp_path / "there").mkdir()
