@@ -16,6 +16,7 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.adaptive.retention import extend_retention
 from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument
 from sparkdl.lake.partitions.manifest import format_partition_values
 from sparkdl.lake.promotion.baseline import describe_baseline
@@ -65,7 +66,6 @@ def add_version(
     """
     config = load_retraining_config(config)
     assert config.lake is not None
-    assert config.registry is not None
     until = None if as_of is None else parse_partition_argument(as_of, config.lake, "as_of")
     with open_lake_and_registry(config, spark, "add the model") as (lake, registry):
         model = model if isinstance(model, TrainedModel) else load(model)
@@ -83,7 +83,7 @@ def add_version(
                 if version is None or not is_repeated or version.name in registry.read_status().withdrawn:
                     version = _publish(run, model, digest)
             result = run.promote_and_record(version)
-            maintain_registry(config.registry, registry, result=result)
+            maintain_registry(extend_retention(config, registry), registry, result=result)
     return result
 
 

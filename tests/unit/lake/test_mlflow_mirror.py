@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
@@ -136,6 +138,29 @@ def test_failed_move_of_the_alias_is_an_error_that_a_repetition_repairs(tmp_path
     assert client.get_model_version_by_alias("blobs", "champion").tags["sparkdl_version"] == "000002"
     assert registry.rollback().name == "000001"
     assert client.get_model_version_by_alias("blobs", "champion").tags["sparkdl_version"] == "000001"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_backfill_finishes_its_runs_before_it_reports_mlflow(spark, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for number in (1, 2):
+        Path(f"lake/day={number}").mkdir(parents=True)
+        pq.write_table(pa.table({"x": range(200), "y": [0] * 100 + [1] * 100}), f"lake/day={number}/rows.parquet")
+    Path("job.toml").write_text(
+        'data = { features = ["x"], label = "y" }\n'
+        'model = { name = "mlp" }\n'
+        'lake = { path = "lake", partition = "day", type = "int" }\n'
+        'registry = { path = "registry", name = "m", mlflow = "unknown://server" }\n'
+    )
+    command = ["retrain", "job.toml", "--from", "1", "--to", "2"]
+    assert main(command) == 1
+    assert main(["retrain", "job.toml", "--as-of", "2"]) == 1
+    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    assert main([*command, f'--set=registry.mlflow="{uri}"']) == 0
+    registry = Registry.at("registry", "m")
+    assert len(registry.versions()) == 2
+    champion = mlflow.MlflowClient(uri, uri).get_model_version_by_alias("m", "champion")
+    assert champion.tags["sparkdl_version"] == registry.get_production_version().name
 
 
 def test_promotion_fails_without_the_password_of_mlflow(tmp_path):
