@@ -37,15 +37,20 @@ def require_other_file(output: PredictionOutputOptions, data: str, input_files: 
 
 
 def keep_input(
-    output: PredictionOutputOptions, inputs: Sequence[str], choices: SavedReaderSettings | None
+    output: PredictionOutputOptions, inputs: Sequence[str], choices: SavedReaderSettings | None, on_spark: bool = False
 ) -> PredictionOutputOptions:
     """Add the writer options that keep the input's values and syntax. The user's own options take precedence.
 
     Raises:
-        ConfigError: If the output lacks one of the columns `inputs`.
+        ConfigError: If the output lacks one of the columns `inputs`, or Spark would change a value.
     """
     kept = select_output_columns(inputs, inputs, replace(output, partition_by=()))
     if dropped := [name for name in inputs if name not in kept]:
         raise build_loss_error(f"the columns {', '.join(dropped)}, which --keep leaves out")
-    dialect = {} if choices is None else choices.detected.get("writer", {})
+    detected = {} if choices is None else choices.detected
+    dialect = detected.get("writer", {})
+    if on_spark and detected.get("has_unpaired_quotes"):
+        raise build_loss_error("its unpaired quotes, which Spark would escape")
+    if on_spark and detected.get("is_multiline"):
+        dialect = dialect | {"lineSep": "\n"}  # Spark would also replace the line breaks within values
     return replace(output, options=merge_options(VERBATIM.get(output.format.lower(), {}) | dialect, output.options))

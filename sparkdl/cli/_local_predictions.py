@@ -72,7 +72,9 @@ def write_local_predictions(
     types |= {name: to_spark_compatible_type(scorer.arrow_schema.field(key).type) for key, name in added.items()}
     names = select_output_columns(list(types), inputs, output)
     header = files.choices.detected.get("header", {})
-    schema = pa.schema([(header.get(name, name), types[name]) for name in names], files.schema.metadata)
+    stored = {field.name.removeprefix(ORIGINAL): field.metadata for field in files.schema if ORIGINAL in field.name}
+    fields = [pa.field(header.get(name, name), types[name], metadata=stored.get(name)) for name in names]
+    schema = pa.schema(fields, files.schema.metadata)
     uris = [Path(file.path).absolute().as_uri() for file in files._files]
     markers = list_marker_columns(list(types), inputs)
     require_earlier_predictions(identify(output.path), uris, markers, (), keeps_input={*inputs} <= {*names})
@@ -152,10 +154,10 @@ def _write_part_file(
         options = {name.lower(): str(value) for name, value in output.options.items()}
         disabled = {name for name, value in options.items() if value.lower() == "false"}
         if file_format == "csv":
-            sep = options.get("sep", ",")
-            lines = format_csv(schema, batches, "escapeformulas" not in disabled, sep, "header" not in disabled)
+            syntax = (options.get("sep", ","), options.get("quote", '"'), options.get("linesep", "\n"))
+            lines = format_csv(schema, batches, disabled, *syntax)
         else:
             lines = format_json_lines(schema, batches, "ignorenullfields" not in disabled)
-        with path.open("w", encoding="utf-8", newline="") as file:
+        with path.open("w", encoding="utf-8-sig" if "byteordermark" in options else "utf-8", newline="") as file:
             file.writelines(lines)
     (folder / "_SUCCESS").touch()

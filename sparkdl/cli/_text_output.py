@@ -6,7 +6,7 @@ import base64
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal
 from typing import Any
 
@@ -21,17 +21,20 @@ _quote_json: Formatter = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def format_csv(
-    schema: pa.Schema, batches: Iterable[pa.RecordBatch], escape_formulas: bool, sep: str = ",", header: bool = True
+    schema: pa.Schema, batches: Iterable[pa.RecordBatch], disabled: Collection[str], sep: str, mark: str, end: str
 ) -> Iterator[str]:
-    """Yield the header and then one line per row. Nested values are written as JSON."""
+    """Yield the header and then one line per row. Nested values are written as JSON.
+
+    `disabled` has the writer options that are false, in lower case. `mark` is the quote, and `end` the line end.
+    """
     formula = re.compile(FORMULA, re.ASCII)
-    needs_quotes = re.compile(rf'["{re.escape(sep)}\r\n]|\A\Z')
+    needs_quotes = re.compile(rf"[{re.escape(sep if 'escapequotes' in disabled else sep + mark)}\r\n]|\A\Z")
 
     def quote(text: str) -> str:
-        return '"' + text.replace('"', '""') + '"' if needs_quotes.search(text) else text
+        return mark + text.replace(mark, 2 * mark) + mark if needs_quotes.search(text) else text
 
     def format_text(text: str) -> str:
-        return quote(f"'{text}" if escape_formulas and formula.match(text) else text)
+        return quote(f"'{text}" if "escapeformulas" not in disabled and formula.match(text) else text)
 
     def choose_formatter(kind: pa.DataType) -> Formatter:
         if pa.types.is_nested(kind):
@@ -43,14 +46,14 @@ def format_csv(
         return format_text if pa.types.is_string(kind) else lambda value: quote(scalar(value))
 
     formatters = [choose_formatter(kind) for kind in schema.types]
-    if header:
-        yield sep.join(map(format_text, schema.names)) + "\n"
+    if "header" not in disabled:
+        yield sep.join(map(format_text, schema.names)) + end
     for batch in batches:
         columns = [
             ["" if value is None else formatter(value) for value in column.to_pylist()]
             for formatter, column in zip(formatters, batch.columns, strict=True)
         ]
-        yield from (sep.join(row) + "\n" for row in zip(*columns, strict=True))
+        yield from (sep.join(row) + end for row in zip(*columns, strict=True))
 
 
 def format_json_lines(schema: pa.Schema, batches: Iterable[pa.RecordBatch], omit_nulls: bool = True) -> Iterator[str]:

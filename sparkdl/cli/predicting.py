@@ -17,7 +17,7 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import FILES, PredictionOutputOptions, pin_job, select_output_columns, write_single_file
 from sparkdl.cli._text_output import FORMULA
 from sparkdl.data import DataInfo
-from sparkdl.data.io.copies import CopyTarget
+from sparkdl.data.io.copies import CopyTarget, build_loss_error
 from sparkdl.data.io.options import detect_format, merge_options
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
@@ -38,6 +38,7 @@ from sparkdl.storage.outputs import replace_rows
 from sparkdl.storage.pinning import pin_files
 from sparkdl.tasks.registry import get_task
 
+OWN_OPTIONS = ("escapeformulas", "byteordermark")
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
 STANDARD_CSV: dict[str, Any] = {
     "header": True,
@@ -151,7 +152,7 @@ def _check_output(
             table.require_earlier_predictions(markers)
         return
     options = {name.lower(): str(value).lower() for name, value in output.options.items()}
-    spark_options = {name: value for name, value in output.options.items() if name.lower() != "escapeformulas"}
+    spark_options = {name: value for name, value in output.options.items() if name.lower() not in OWN_OPTIONS}
     check_file_options(spark, output.format, spark_options, writing=True)
     location = locate(spark, output.path)
     if output.format not in FILES and output.partition_by and location.kind not in ("missing", "empty"):
@@ -218,6 +219,13 @@ def _create_dataframe_writer(
     escape = is_csv and str(options.pop("escapeformulas", True)).lower() != "false"
     escaped = {name for name in names if escape and name not in output.partition_by}
     rows = scored.select(*(_convert_column_for_output(scored.schema[name], is_csv, name in escaped) for name in names))
+    if is_csv and str(options.pop("byteordermark", False)).lower() == "true" and "encoding" not in options:
+        # Spark has no such option, so the mark becomes a part of the header's first field.
+        first = next(name for name in rows.columns if name not in output.partition_by)
+        is_quoted = any(mark in first for mark in (options.get("sep", ","), options["escape"], "\r", "\n"))
+        if is_quoted or str(options["header"]).lower() == "false":
+            raise build_loss_error("the byte-order mark, which Spark can write only before an unquoted header field")
+        rows = rows.withColumnRenamed(first, f"\ufeff{first}")
     if output.single_file:  # a shuffle, because coalescing would leave all scoring to the writing task
         numbered = rows.select("*", F.monotonically_increasing_id().alias(POSITION))
         rows = numbered.repartition(1).sortWithinPartitions(POSITION).drop(POSITION)

@@ -286,7 +286,7 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
             output = replace(output, keep=[name for name in inputs if name not in images])
         choices = get_saved_reader_settings(rows) if target.replaces_input else None
         if target.replaces_input:
-            output = keep_input(output, inputs, choices)
+            output = keep_input(output, inputs, choices, on_spark=True)
         elif output.single_file:
             require_other_file(output, args.data, map(unquote, rows.inputFiles()))
         written = select_output_columns(list(map_copied_columns(scored.columns)), inputs, output)

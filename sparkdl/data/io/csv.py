@@ -80,6 +80,7 @@ def detect_separator_and_header(
     layout = replace(layout, may_be_unquoted=sep == "\t" and not has_quoted_header and not options.multiline)
     if options.header and tuple(fields) != names:
         layout = replace(layout, header=tuple(fields))
+    layout = replace(layout, has_crlf=head.endswith(b"\r\n", 0, end))
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 
@@ -220,8 +221,10 @@ class CsvParser:
 
     def _split_off_incomplete_row(self, block: bytes) -> tuple[bytes, bytes]:
         """Split CSV text into complete rows, with standardized quoting, and a last row whose quote is still open."""
+        self._state.has_quotes |= (self._quote or b'"') in block
         if not self._quote or self._quote not in block:
             return block, b""
+        self._state.has_quoted_fields = self._state.has_quoted_fields or bool(self._quoted_field.search(block))
         if pc.match_substring_regex(pa.array([block], pa.large_binary()), self._simple_block)[0].as_py():
             return self._quoted_field.sub(self._normalize_quoted_field, block) if self._layout.escape else block, b""
         end = records = 0

@@ -41,6 +41,8 @@ class TextFileLayout:
         word_sep: The field separator of a file with one word per line and blank lines between its sentences.
         sentence_column: The sentence ID column of a table with one word per row.
         header: The fields of the header, if they differ from `names`.
+        has_byte_order_mark: Whether the file starts with the mark of UTF-8.
+        has_crlf: Whether its first row ends as on Windows.
     """
 
     encoding: str | None = None
@@ -57,6 +59,8 @@ class TextFileLayout:
     word_sep: str = ""
     sentence_column: str = ""
     header: tuple[str, ...] = ()
+    has_byte_order_mark: bool = False
+    has_crlf: bool = False
 
 
 @dataclass
@@ -70,6 +74,9 @@ class TextParserState:
         dropped: Number of malformed rows that were skipped.
         warnings: Messages for the driver to log.
         uses_fallback_encoding: Whether any text was not valid UTF-8.
+        has_quotes: Whether the quote character occurs.
+        has_quoted_fields: Whether it encloses any field.
+        long_numbers: The paths of the JSON fields with integers that a double may round. Only for scoring in place.
     """
 
     path: str
@@ -78,6 +85,9 @@ class TextParserState:
     dropped: int = 0
     warnings: set[str] = field(default_factory=set)
     uses_fallback_encoding: bool = False
+    has_quotes: bool = False
+    has_quoted_fields: bool = False
+    long_numbers: set[str] = field(default_factory=set)
 
     def format_location(self, block: bytes = b"", offset: int = 0) -> str:
         """Return "PATH, line N" for a byte offset in the current block."""

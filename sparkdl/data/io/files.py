@@ -11,6 +11,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
@@ -31,6 +32,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
+from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, merge_metadata
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.io.unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
 from sparkdl.data.io.warnings import get_reader_logger
@@ -271,24 +273,42 @@ def open_file_dataset(
 
 
 def _add_stored_columns(dataset: FileDataset) -> FileDataset:
-    """Add a copy of each column in its stored type, such as a categorical, and keep the metadata of pandas."""
+    """Add a copy of each column in its stored type, such as a categorical, and keep the index and the metadata."""
 
     def read_batches(file: DataFile, wanted: Sequence[str]) -> Iterator[pa.RecordBatch]:
         sources = list(dict.fromkeys(name.removeprefix(ORIGINAL) for name in wanted))
+        start = 0
         for batch in dataset._read(file, sources):
             read = match_batch(batch, sources)
-            copies = [ORIGINAL + name for name in read.schema.names]
-            yield pa.record_batch(2 * read.columns, [*read.schema.names, *copies])
+            columns = {n: c.cast(widen(c.type)) for n, c in zip(read.schema.names, read.columns, strict=True)}
+            for name, level in levels[file.name].items():
+                if level and name in index:  # pandas stores only the ends of a range
+                    columns[name] = pa.array(level["start"] + level["step"] * np.arange(start, start + len(batch)))
+            start += len(batch)
+            yield pa.record_batch(columns | {ORIGINAL + name: column for name, column in columns.items()})
 
-    first = dataset._files[0]
-    names = [name for name in dataset.schema.names if name not in first.partitions]
-    stored = next((batch.schema for batch in dataset._read(first, names)), pa.schema([]))
-    fields = list(dataset.schema)
+    def widen(kind: pa.DataType) -> pa.DataType:
+        is_shared = pa.types.is_dictionary(kind) and len(dataset._files) > 1
+        return pa.dictionary(pa.int32(), kind.value_type, kind.ordered) if is_shared else kind
+
+    def list_levels(file: DataFile, schema: pa.Schema) -> dict[str, dict[str, Any] | None]:
+        return list_index_levels(schema, lambda: sum(map(len, dataset._read(file, schema.names[:1]))))
+
+    names = [name for name in dataset.schema.names if name not in dataset._files[0].partitions]
+    heads = (next(dataset._read(file, names), pa.record_batch([])) for file in dataset._files)
+    schemas = [batch.schema for batch in heads]
+    levels = {file.name: list_levels(file, schema) for file, schema in zip(dataset._files, schemas, strict=True)}
+    index = list({name: None for each in levels.values() for name, level in each.items() if not is_row_number(level)})
+    fields = [*dataset.schema, *(pa.field(name, pa.int64()) for name in index if name not in dataset.schema.names)]
+    retyped = []
     for field in map(dataset.schema.field, names):
-        is_same = field.name in stored.names and get_logical_type(stored.field(field.name).type) == field.type
-        fields.append((stored.field(field.name) if is_same else field).with_name(ORIGINAL + field.name))
-    metadata = {key: value for key, value in (stored.metadata or {}).items() if key == b"pandas"}
-    return replace(dataset, schema=pa.schema(fields, metadata), _read=read_batches)
+        stored = [schema.field(field.name) for schema in schemas if field.name in schema.names]
+        kinds = [widen(each.type) for each in stored]
+        is_same = kinds and all(kind == kinds[0] and get_logical_type(kind) == field.type for kind in kinds)
+        fields.append((stored[0].with_type(kinds[0]) if is_same else field).with_name(ORIGINAL + field.name))
+        if not is_same:
+            retyped.append(field.name)
+    return replace(dataset, schema=pa.schema(fields, merge_metadata(schemas, index, retyped)), _read=read_batches)
 
 
 def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None, info: DataInfo | None) -> FileDataset:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import is_list, is_number
 from sparkdl.data.io.copies import build_loss_error
 from sparkdl.data.io.decoding import TextFileLayout, TextParserState
 from sparkdl.data.io.options import ReaderOptions
+from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 
 
 def require_complete_text(layout: TextFileLayout, state: TextParserState, options: ReaderOptions) -> None:
@@ -26,9 +31,29 @@ def require_complete_text(layout: TextFileLayout, state: TextParserState, option
             raise build_loss_error(f"{loss} of {state.path}")
 
 
+def iter_numbers(values: pa.Array, path: str) -> Iterator[tuple[str, pa.Array]]:
+    """Yield the path and the values of each numeric field of a column, which may be nested."""
+    if pa.types.is_struct(values.type):
+        for field, member in zip(values.type, values.flatten(), strict=True):
+            yield from iter_numbers(member, f"{path}.{field.name}")
+    elif is_list(values.type):
+        yield from iter_numbers(values.flatten(), path)
+    elif is_number(values.type):
+        yield path, values
+
+
+def has_long_integers(numbers: pa.Array) -> bool:
+    """Return whether any number is, or may have been, a 64-bit integer that a double cannot tell from the next."""
+    sizes = np.abs(np.asarray(numbers.drop_null(), np.float64))
+    return bool(((sizes >= MAX_EXACT_INTEGER) & (sizes <= 2.0**64)).any())
+
+
 def describe_dialect(
-    layouts: Iterable[TextFileLayout], options: ReaderOptions, columns: Collection[str]
-) -> dict[str, dict[str, Any]]:
+    layouts: Collection[TextFileLayout],
+    states: Sequence[TextParserState],
+    options: ReaderOptions,
+    columns: Collection[str],
+) -> dict[str, Any]:
     """Return the "writer" options that give the syntax of CSV files, and the "header" field of each renamed column.
 
     Raises:
@@ -40,4 +65,17 @@ def describe_dialect(
     for field in header.values():
         if fields.count(field.lower()) > 1:
             raise build_loss_error(f"the name {field!r}, which several columns have")
-    return {"writer": {"sep": layout.sep, "header": options.header}, "header": header}
+    quote = options.quote or '"'
+    writer = {"sep": layout.sep, "header": options.header, "quote": quote, "escape": quote}
+    has_quotes = any(state.has_quotes for state in states)
+    writer["escapeQuotes"] = not has_quotes or any(state.has_quoted_fields for state in states)
+    if layout.has_crlf:
+        writer["lineSep"] = "\r\n"
+    if layout.has_byte_order_mark:
+        writer["byteOrderMark"] = True
+    return {
+        "writer": writer,
+        "header": header,
+        "is_multiline": any(state.multiline for state in states),
+        "has_unpaired_quotes": has_quotes and (not options.quote or any(each.is_unquoted for each in layouts)),
+    }

@@ -7,6 +7,7 @@ system and no Spark.
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -31,7 +32,7 @@ from sparkdl.data.io.decoding import (
     decode_to_utf8_blocks,
     detect_utf16_or_utf32,
 )
-from sparkdl.data.io.in_place import describe_dialect, require_complete_text
+from sparkdl.data.io.in_place import describe_dialect, has_long_integers, iter_numbers, require_complete_text
 from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, TypeInference, derive_column_type_hints
 from sparkdl.data.io.jsonl import MIXED, JsonParser, is_document
 from sparkdl.data.io.options import ReaderOptions, SavedReaderSettings, merge_options, select_options_saved_with_model
@@ -213,12 +214,13 @@ class CsvJsonReader:
         formats = {name: formats[name] for result in finished for name in result.profiles if name in formats} | formats
         detected = {"format": self.format, "sep": sep, "columns": formats}
         if self._copies is not None and self._copies.replaces_input:
+            states = [result.state for result in finished]
             for result in finished:
                 require_complete_text(result.layout, result.state, self.options)
             if self.format == "json":
-                self._require_json_types(types, profiles)
+                self._require_json_types(types, profiles, {path for state in states for path in state.long_numbers})
             if self.format == self._copies.format == "csv":
-                detected |= describe_dialect(layouts.values(), self.options, types)
+                detected |= describe_dialect(layouts.values(), states, self.options, types)
         originals = [name for name, column in types.items() if self._needs_original(name, column, profiles[name])]
         types |= {ORIGINAL + name: ColumnType(pa.string()) for name in originals}
         saved = SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
@@ -260,7 +262,10 @@ class CsvJsonReader:
         return [*self.text_columns, *copied]
 
     def _require_json_types(
-        self, types: Mapping[str, ColumnType], profiles: Mapping[str, ColumnTypeCandidates]
+        self,
+        types: Mapping[str, ColumnType],
+        profiles: Mapping[str, ColumnTypeCandidates],
+        long_numbers: Collection[str],
     ) -> None:
         """Raise ConfigError if a column's JSON values would not be written with the types that they have."""
         assert self._copies is not None
@@ -269,6 +274,9 @@ class CsvJsonReader:
         for name, profile in profiles.items():
             if not profile.all_quoted and (profile.has_text or pa.types.is_string(types[name].arrow_type)):
                 raise build_loss_error(f"the JSON types of the values in column {name!r}")
+            for path, numbers in iter_numbers(pa.nulls(0, types[name].arrow_type), name):
+                if path in long_numbers and pa.types.is_floating(numbers.type):
+                    raise build_loss_error(f"digits of the large integers in column {path!r}, which also has floats")
 
     def _needs_original(self, name: str, column: ColumnType, profile: ColumnTypeCandidates) -> bool:
         if self._copies is None or pa.types.is_nested(column.arrow_type):
@@ -320,6 +328,7 @@ class CsvJsonReader:
         escape = "" if options.escape in (None, options.quote) else str(options.escape)
         splittable = not (encoding or "").startswith(("utf-16", "utf-32"))
         layout = TextFileLayout(encoding, self._hints.encoding, self._known_sep, escape, splittable=splittable)
+        layout = replace(layout, has_byte_order_mark=first.startswith(codecs.BOM_UTF8))
         blocks = decode_to_utf8_blocks(chain([first], chunks), layout, state)
         head = next(blocks, b"")
         while head.isspace() and (block := next(blocks, b"")):
@@ -368,6 +377,9 @@ class CsvJsonReader:
                     profile._spellings |= find_spellings(self._restore_text(values, position, cells))
                     if position in cells.text:
                         profile._spellings |= {"text cell"}
+                if self._copies is not None and self._copies.replaces_input:
+                    numbers = iter_numbers(values, column.name)
+                    result.state.long_numbers |= {path for path, each in numbers if has_long_integers(each)}
                 if position in cells.text and profile.candidates and (code := self._find_code(column.name, values)):
                     codes.setdefault(column.name, code)
             if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):

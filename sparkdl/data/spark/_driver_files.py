@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 from collections.abc import Sequence
 
@@ -21,6 +22,14 @@ from sparkdl.versions import create_dataframe
 
 MAX_DRIVER_BYTES = 256 << 20  # the JVM holds a copy, and has 1 GiB by default
 REMEDY = "Unpack or convert the data to Parquet or CSV"
+
+
+def has_byte_order_mark(path: str) -> bool:
+    """Return whether the driver's disk has this file, and it starts with the mark of UTF-8, which Hadoop skips."""
+    if not os.path.isfile(path):
+        return False
+    with io_files.list_data_files(path, "csv")[0].open() as content:
+        return content.head.startswith(codecs.BOM_UTF8)
 
 
 def inspect_files(

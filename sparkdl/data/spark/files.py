@@ -56,7 +56,7 @@ from sparkdl.data.io.text_table import (
 )
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.names import ListUnused, resolve_names
-from sparkdl.data.spark._driver_files import create_dataframe_on_driver, inspect_files
+from sparkdl.data.spark._driver_files import create_dataframe_on_driver, has_byte_order_mark, inspect_files
 from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
@@ -203,6 +203,8 @@ def read_files(
         else:
             report_skipped_backups(name, [_to_display_path(uri) for uri in backups], len(uris))
             rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups)
+            if "writer" in choices.detected and has_byte_order_mark(_to_display_path(min(uris))):
+                choices.detected["writer"]["byteOrderMark"] = True
     except SPARK_ERRORS as error:
         if file_format == "avro" and "Failed to find" in str(error):
             raise ConfigError(
@@ -507,6 +509,7 @@ def _scan_result_from_json(text: str) -> SchemaScanResult:
     profiles = {name: _profile_from_json(profile) for name, profile in profiles.items()}
     state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
     layout["header"] = tuple(layout["header"])
+    state["long_numbers"] = set(state["long_numbers"])
     return SchemaScanResult(TextParserState(**state), TextFileLayout(**layout), profiles, error, rescan)
 
 

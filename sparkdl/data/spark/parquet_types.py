@@ -12,6 +12,7 @@ import posixpath
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -25,11 +26,13 @@ from sparkdl.credentials import redact
 from sparkdl.data.io.arrow import get_logical_type, is_list, to_spark_compatible_type
 from sparkdl.data.io.copies import build_loss_error
 from sparkdl.data.io.periods import get_period
+from sparkdl.data.io.stored_metadata import is_row_number, list_index_levels, select_own_metadata
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.names import select_fields
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import EPOCH, quote_column, quote_name
 from sparkdl.data.spark.location import escape_glob
+from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark_settings import read_setting
@@ -113,27 +116,42 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
 
 
 def require_stored_values(rows: DataFrame) -> None:
-    """Raise ConfigError if the rows that Spark has read from Parquet files lack a column, a unit or nanoseconds."""
+    """Raise ConfigError if the rows that Spark has read from Parquet files lack a column, digits or metadata."""
     spark = rows.sparkSession
     paths = sorted(escape_glob(unquote(uri)) for uri in rows.inputFiles())
     columns = {name.lower() for name in rows.columns}
     in_nanoseconds: dict[str, list[str]] = {}
+    floats, long_integers = set[str](), set[str]()
     footers = dict(_read_footers(spark, paths))
     for path in paths:
         try:
-            parquet = pq.read_metadata(pa.BufferReader(MAGIC + footers.get(path, b""))).schema
+            file = pq.read_metadata(pa.BufferReader(MAGIC + footers.get(path, b"")))
         except (OSError, pa.ArrowException) as error:  # Spark may be set to ignore corrupt files
             raise build_loss_error(f"{redact(_unescape_glob(path))}, which cannot be read") from error
-        for field in parquet.to_arrow_schema():
+        schema = file.schema.to_arrow_schema()
+        for key in select_own_metadata(schema):
+            raise build_loss_error(f"the metadata {key.decode(errors='replace')!r}, which Spark cannot write")
+        for name, level in list_index_levels(schema, partial(int, file.num_rows)).items():
+            if level and not is_row_number(level):
+                raise build_loss_error(f"the pandas RangeIndex {name!r}, which Spark cannot read")
+        for field in schema:
             if (
                 field.name.lower() not in columns
                 or get_period(field)
                 or re.search(r"(duration|time\d\d)\[", str(field.type))
             ):
                 raise build_loss_error(f"the type {field.type} of column {field.name!r}, which Spark cannot write")
-        for leaf in parquet:
-            if re.match(r"Timestamp\(.*nanoseconds", str(leaf.logical_type)):
+        for i, leaf in enumerate(file.schema):
+            if leaf.physical_type in ("FLOAT", "DOUBLE"):
+                floats.add(leaf.path.lower())
+            elif leaf.physical_type == "INT64" and leaf.logical_type.type in ("NONE", "INT"):
+                ranges = (file.row_group(group).column(i).statistics for group in range(file.num_row_groups))
+                if any(r is None or (r.has_min_max and max(-r.min, r.max) > MAX_EXACT_INTEGER) for r in ranges):
+                    long_integers.add(leaf.path.lower())
+            elif re.match(r"Timestamp\(.*nanoseconds", str(leaf.logical_type)):
                 in_nanoseconds.setdefault(leaf.path, []).append(path)
+    if rounded := floats & long_integers:
+        raise build_loss_error(f"digits of the large integers in column {min(rounded)!r}, which also has floats")
     for name, files in in_nanoseconds.items():
         stored = spark.read.schema(T.StructType().add(name, T.LongType())).parquet(*files)
         is_nested = name.lower() not in columns

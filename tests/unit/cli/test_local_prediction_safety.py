@@ -81,7 +81,7 @@ def test_a_workbook_is_no_output(workbook, options):
 
 def test_a_value_with_a_comma_stays_in_its_column():
     batch = pa.record_batch({"wait": [timedelta(days=1)], "prediction": ["b"]})
-    assert list(csv.reader(format_csv(batch.schema, [batch], True)))[1] == ["1 day, 0:00:00", "b"]
+    assert list(csv.reader(format_csv(batch.schema, [batch], (), ",", '"', "\n")))[1] == ["1 day, 0:00:00", "b"]
 
 
 def test_system_files_do_not_stop_an_overwrite(predict, tmp_path):
