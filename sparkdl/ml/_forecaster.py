@@ -36,9 +36,9 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
 
     Args:
         **params: `seriesCol` or `seriesCols`, `timeCol`, `labelCol`, `horizon`, `staticCols`, `futureCols`,
-            `frequency`, `aggregate`, `lostDays`, `season` and `window` as in `sparkdl.TimeSeries`, and `quantiles`,
-            `withMean`, `predictionCol`, `maxIter`, `seed`, `numWorkers` and `initialModel`. `explainParams` describes
-            them. `horizon` is required.
+            `frequency`, `aggregate`, `lostDays`, `season`, `window` and `minCategoryCount` as in `sparkdl.TimeSeries`,
+            and `quantiles`, `withMean`, `predictionCol`, `maxIter`, `seed`, `numWorkers` and `initialModel`.
+            `explainParams` describes them. `horizon` is required.
 
     Raises:
         TypeError: If a param is unknown.
@@ -64,6 +64,7 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
     lostDays = declare_param("lostDays", "dates whose rows are missing from the sums", TypeConverters.toListString)
     season = declare_param("season", "steps per season, or 1 for none", TypeConverters.toInt)
     window = declare_param("window", "number of past steps that the network reads", TypeConverters.toInt)
+    minCategoryCount = declare_param("minCategoryCount", "fewest series or rows of a category", TypeConverters.toInt)
 
     def __init__(self, **params: Any) -> None:
         super().__init__()
@@ -82,6 +83,7 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
             static=values["staticCols"],
             future=values["futureCols"],
             lost_days=values.get("lostDays", ()),
+            min_category_count=values.get("minCategoryCount", TimeSeries.min_category_count),
             **{name: values.get(name) for name in ("frequency", "aggregate", "season", "window")},
         )
         stopwatch = Stopwatch()

@@ -12,6 +12,7 @@ from typing import Literal
 from typing_extensions import Self
 
 from sparkdl.apps.forecasting.frequency import parse_frequency
+from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, check_fields
 from sparkdl.limits import MAX_INTEGER, check_limit
@@ -61,6 +62,8 @@ class TimeSeries(HistorySpec):
             "Q" and 1 for "Y". Steps below a day have a season of one day, and steps below a minute one of an hour or
             a minute. For integer times, the season follows from the autocorrelation of the values.
         window: Number of past steps that the network reads. Defaults to at least four horizons and two seasons.
+        min_category_count: The fewest series with a `static` string, or rows with a `future` string, for which the
+            model stores it. Rarer strings would reveal their rows, and are ignored.
 
     Raises:
         ConfigError: If a column is named twice, the frequency is unknown, or a number is too large.
@@ -86,6 +89,7 @@ class TimeSeries(HistorySpec):
     time_format: str | None = None
     season: int | None = field(default=None, metadata=COUNT)
     window: int | None = field(default=None, metadata=COUNT)
+    min_category_count: int = field(default=MIN_STORED_ROWS, metadata=COUNT)
 
     def __post_init__(self) -> None:
         for name in ("series", "target", "static", "future"):
@@ -94,7 +98,7 @@ class TimeSeries(HistorySpec):
             object.__setattr__(self, name, stored)
         object.__setattr__(self, "lost_days", _normalize_days(self.lost_days))
         check_fields(self)
-        for name in ("horizon", "season", "window"):
+        for name in ("horizon", "season", "window", "min_category_count"):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, int(value))  # NumPy integers cannot be saved
                 check_limit(name, value, MAX_INTEGER)

@@ -14,11 +14,10 @@ from sparkdl._typing import Array
 from sparkdl.apps.forecasting import frequency as grids
 from sparkdl.apps.forecasting.frequency import Frequency
 from sparkdl.apps.forecasting.panel import Panel, read_numbers, take
-from sparkdl.apps.forecasting.spec import TimeSeries
+from sparkdl.apps.forecasting.spec import SERIES, VALUE, TimeSeries
 from sparkdl.data.io.arrow import is_text
-from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.tasks.groups import Frame, GroupFunction, count_values, get_schema, map_groups, summarize_groups
+from sparkdl.tasks.groups import Frame, GroupFunction, count_values, get_schema, is_spark, map_groups, summarize_groups
 from sparkdl.tasks.time_columns import detect_time_format
 
 MAX_STATIC_VALUES = 64
@@ -72,8 +71,8 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
     }
     for name in categories:
         limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
-        counts = count_values(data, name, limit).to_pylist()
-        encodings[name] = {"values": [each["value"] for each in counts if each["count"] >= MIN_STORED_ROWS]}
+        counts = count_values(_list_series(data, spec, name) if name in spec.static else data, name, limit).to_pylist()
+        encodings[name] = {"values": [each["value"] for each in counts if each["count"] >= spec.min_category_count]}
     negatives = sum(part["negatives"] for part in parts)
     return {
         "frequency": {key: value for key, value in asdict(frequency).items() if value or key != "is_business"},
@@ -87,6 +86,12 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
         "expects_walks": True,
         "series": sum(part["series"] for part in parts),
     }
+
+
+def _list_series(data: Frame, spec: TimeSeries, static: str) -> Frame:
+    """Return a row for each series and its value in a static column. The targets of one series count once."""
+    names = [*(key for key in spec.keys if (key, spec.target) != (SERIES, VALUE)), static]
+    return data.dropDuplicates(names) if is_spark(data) else data.group_by(names).aggregate([])
 
 
 def _find_lost_zone(parts: list[dict[str, Any]]) -> str | None:

@@ -52,6 +52,7 @@ log = logging.getLogger(__name__)
 
 EXAMPLES = pa.schema({"window": pa.list_(pa.float32()), "targets": pa.list_(pa.float32()), "is_valid": pa.bool_()})
 MARK = "__sparkdl_later"
+CHANGEABLE = ("lost_days", "min_category_count")  # may differ from those of a model that is fine-tuned
 WIDTH = 160
 BLOCKS = 2
 STORED_VALUES = 40_000_000  # in all training windows, unless that leaves a series fewer than MIN_WINDOWS
@@ -146,7 +147,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         if previous is None:
             time_format = choose_time_format(data, self.source)
             task = type(self)(self.source, fit_state(reshape(data, self.source, time_format), self._long, time_format))
-        elif replace(previous.source, lost_days=self.source.lost_days) == self.source:
+        elif replace(previous.source, **{key: getattr(self.source, key) for key in CHANGEABLE}) == self.source:
             series = sum(summarize(previous.reshape(data), self._long, _count_series))
             # The weights of 0.3.0 suit the robust method too, because its windows have the same layout.
             task = type(self)(self.source, previous.state | {"series": max(series, 1), "is_robust": True})

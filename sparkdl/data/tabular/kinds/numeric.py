@@ -140,6 +140,10 @@ class Number(Kind):
             )
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        if 0 < np.count_nonzero(~np.isnan(stats.sample)) < stats.min_stored_rows:
+            # Any statistic would reveal these rows. Their order of magnitude keeps the inputs small.
+            size = 10 ** np.ceil(np.log10(np.maximum(np.abs(stats.mean) + stats.std, 1)))
+            stats = stats._replace(mean=np.zeros(1), std=size, sample=np.full_like(stats.sample, np.nan))
         if self.scale == "asinh":
             return AsinhFeatureEncoder.fit(column, float(stats.std[0]), weigh_values(stats.sample, stats.weights))
         return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], stats.sample, w=stats.weights)

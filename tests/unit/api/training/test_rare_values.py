@@ -11,11 +11,14 @@ import pytest
 
 import sparkdl
 from sparkdl.__main__ import main
+from sparkdl.apps.forecasting.task import Forecasting
 from sparkdl.config import from_dict, to_dict
 from sparkdl.data import Categories, Category, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import METADATA_KEY
 from sparkdl.lake.adaptive.categories import CategoryHistory
+from sparkdl.ml import NeuralNetworkRegressor
+from sparkdl.tracking.mlflow_model import package_model
 from tests.support.lakes import Nights
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -170,6 +173,40 @@ def test_the_folder_of_a_forecaster_holds_no_series(tmp_path):
     rows["event"] = [f"{SECRET} party", *["none"] * 179]
     flags = ["--series=shop", "--time=day", "--label=y", "--horizon=3", '--set=timeseries.future=["event"]']
     assert '"comparison":[' in train(tmp_path, rows, *flags).replace(" ", "")
+
+
+@pytest.mark.parametrize("engine", ["local", pytest.param("spark", marks=pytest.mark.long)])
+def test_a_static_value_needs_three_series(engine, request):
+    owners = ["chain"] * 3 + [SECRET]
+    rows = pd.DataFrame([(i, t, t % 3, t % 2, owner) for i, owner in enumerate(owners) for t in range(30)])
+    rows.columns = ["shop", "t", "a", "b", "owner"]
+    rows["c"] = rows["a"]
+    data = pa.table(rows) if engine == "local" else request.getfixturevalue("spark").createDataFrame(rows)
+    for options, expected in (({}, ["chain"]), ({"min_category_count": 1}, ["chain", SECRET])):
+        spec = sparkdl.TimeSeries("shop", "t", ["a", "b", "c"], 2, static=["owner"], season=3, **options)
+        assert Forecasting(spec).fit_state(data, None).state["encodings"]["owner"]["values"] == expected
+
+
+@pytest.mark.parametrize("scale", ["standard", "quantile", "bins", "asinh"])
+def test_a_column_with_two_numbers_stores_neither(scale, tmp_path):
+    rows = make_rows(bonus=[31337.25, 31337.75, *[None] * 40])
+    model = fit(rows, spec={"columns": {"bonus": {"kind": "number", "scale": scale}}})
+    model.save(tmp_path / "model")
+    assert "31337" not in (tmp_path / "model/model.json").read_text()
+    assert np.abs(sparkdl.load(tmp_path / "model").predict(rows)).max() < 100
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")  # MLflow's own warnings
+def test_mlflow_models_and_spark_stages_name_no_rare_value(spark, tmp_path):
+    pytest.importorskip("mlflow")
+    rows = pd.DataFrame({"shop": ["canary-once", *["canary-often"] * 20, *"ab" * 20], "y": np.arange(61) / 10})
+    estimator = NeuralNetworkRegressor(network="mlp", featuresCol=["shop"], labelCol="y", maxIter=1, numWorkers=1)
+    stage = estimator.fit(spark.createDataFrame(rows))
+    stage.save(str(tmp_path / "stage"))
+    for folder in (tmp_path / "stage", package_model(fit(pa.table(rows)), tmp_path)):
+        stored = b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
+        assert (b"canary-often" in stored, b"canary-once" in stored) == (True, False)
 
 
 def test_the_folder_of_a_recommender_holds_its_items_but_no_user(tmp_path):
