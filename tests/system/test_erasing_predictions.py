@@ -92,13 +92,21 @@ def test_rows_that_may_be_other_peoples_are_named_but_kept(job, spark):
     store(job, notes, day=8)
     job.lake.delete()
     assert [*search(job, spark).rows.values()] == [0]
-    findings = search(job, spark, PERSON, "2500")
+    findings = search(job, spark, PERSON, "id=2500")
     kept = [*read_learned(job)["id"].to_pylist(), 2501, 2502, 2501, 2502, 1, 2]  # the number is a key and an amount
     assert read_ids(job.folder / "scored") == sorted(kept)
     assert [text.split()[-1] for text in re.findall(r"has .*? in day=\d", " ".join(findings.left))] == [
         "day=2",
         "day=8",
     ]
+
+
+def test_a_number_deletes_rows_only_in_its_column(job, spark):
+    store(job, pa.table({"id": [90005, 2, 3], "customer": [7, 90005, 8]}), f"requests-{'0' * 32}.parquet", day=9)
+    for text in ("90005", "client=90005"):
+        (left,) = search(job, spark, text).left
+        assert ("column customer, id." in left, read_ids(job.folder / "scored")) == (True, [2, 3, 90005])
+    assert (search(job, spark, "customer=90005").left, read_ids(job.folder / "scored")) == ([], [3, 90005])
 
 
 def test_the_predictions_of_an_unchanged_text_lake_are_no_finding(job, spark):

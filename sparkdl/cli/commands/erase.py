@@ -38,7 +38,11 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         help="take this section or key from the file instead of the production version",
     )
     parser.add_argument(
-        "--mask", action="append", default=[], metavar="TEXT", help="the person's id or name, to find and remove"
+        "--mask",
+        action="append",
+        default=[],
+        metavar="[COLUMN=]TEXT",
+        help="the person's id or name, to find and remove; a number needs its column",
     )
     add_config_options(parser)
     add_master_option(parser)

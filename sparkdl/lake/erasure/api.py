@@ -79,8 +79,9 @@ def erase(
             be compared with it.
         use_current: Sections or keys, such as "data.features", that the replacement takes from `config` instead of
             the production version.
-        mask: Texts that name the person, such as an id. They identify the person's stored predictions, and are removed
-            from the reasons in the registry's log, like the categories that only the deleted versions knew.
+        mask: Texts that name the person, such as an id, or "COLUMN=VALUE", which a number needs. They identify the
+            person's stored predictions, and are removed from the reasons in the registry's log, like the categories
+            that only the deleted versions knew.
         accept_weights: Confirms that `model.weights`, from which the replacement starts, has not learned the rows.
         accept_left: Confirms that the stored predictions which the result's `left` names are other people's.
         spark: Session to use. Defaults to the active session or a new local one.
@@ -127,8 +128,9 @@ def require_complete(result: Erasure, accept_left: bool = False) -> None:
     remains = []
     if result.known_to:
         remains.append(
-            f"a text of --mask is still a category of {', '.join(result.known_to)}. Delete its rows from every "
-            "partition of the lake, and repeat the erasure."
+            f"a text of --mask is still a category of {', '.join(result.known_to)}. If it names the person there, "
+            "delete its rows from every partition of the lake, and repeat the erasure. Otherwise name the person's "
+            "column, as in --mask COLUMN=VALUE."
         )
     if result.quoted_by:
         remains.append(

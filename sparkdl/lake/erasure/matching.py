@@ -20,7 +20,7 @@ from pyspark.sql import functions as F
 from sparkdl._typing import Array
 from sparkdl.config import Config
 from sparkdl.data.spark.columns import match_columns, quote_column
-from sparkdl.lake.erasure.quotes import MAX_DATE_DIGITS
+from sparkdl.lake.erasure.quotes import MAX_DATE_DIGITS, parse_masks
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources.base import LakeSource, guard_reads
@@ -42,7 +42,8 @@ class RowMatcher:
         spec = config.data.spec
         self._source = source
         self.listing = listing
-        self.texts = texts
+        self._masks = parse_masks(texts)
+        self.texts = {text for _, text in self._masks}
         self._has_histories = isinstance(task, HistoryTask)
         own_keys = (config.monitor and config.monitor.key) or spec.key
         self.keys = task.source.keys if isinstance(task, HistoryTask) else own_keys
@@ -55,20 +56,28 @@ class RowMatcher:
         """Flag the rows in which a column that identifies people is one of the texts, and the lake has lost it."""
         found = np.zeros(len(table), bool)
         for name, text, is_equal in self._iter_equal_cells(table):
-            # A number outside the keys may be an amount.
-            if (name in self.keys or not text.isdigit()) and not self._is_in_lake(name, text):
+            # A number without its column may be an amount, or the key of another person's row.
+            is_id = ("", text) in self._masks and (not text.isdigit() or (self._has_histories and name in self.keys))
+            if (is_id or (name.lower(), text) in self._masks) and not self._is_in_lake(name, text):
                 found |= is_equal
         return found
 
-    def has_text(self, table: pa.Table) -> bool:
-        """Return whether any cell has one of the texts as a word, or as a number that is not a usual value there."""
-        if any(name in self.keys or not self._is_in_lake(name, t) for name, t, _ in self._iter_equal_cells(table)):
-            return True
-        return any(self.has_word(leaf) for column in table.columns for leaf in _iter_texts(column))
+    def find_columns(self, table: pa.Table) -> list[str]:
+        """List the columns that have one of the texts as a word, or as a number that is not a usual value there."""
+        found = {
+            name
+            for name, text, _ in self._iter_equal_cells(table)
+            if name in self.keys or (name.lower(), text) in self._masks or not self._is_in_lake(name, text)
+        }
+        for name, column in zip(table.column_names, table.columns, strict=True):
+            texts = self._select_texts(table, name) if name in self.keys else self.texts
+            if any(self.has_word(leaf, texts) for leaf in _iter_texts(column)):
+                found.add(name)
+        return sorted(found)
 
-    def has_word(self, values: pa.Array | pa.ChunkedArray) -> bool:
+    def has_word(self, values: pa.Array | pa.ChunkedArray, texts: Collection[str]) -> bool:
         """Return whether strings have one of the texts as a word. Short numbers would match dates and amounts."""
-        words = [text for text in self.texts if not text.isdigit() or len(text) > MAX_DATE_DIGITS]
+        words = [text for text in texts if not text.isdigit() or len(text) > MAX_DATE_DIGITS]
         pattern = "|".join(rf"(^|[^\pL\pN{'.' * text.isdigit()}]){re.escape(text)}($|[^\pL\pN])" for text in words)
         return bool(words and pc.any(pc.match_substring_regex(values, pattern, ignore_case=True)).as_py())
 
@@ -99,12 +108,18 @@ class RowMatcher:
         is_present = pc.is_in(_join_cells(own), _join_cells(lake.columns).combine_chunks())
         return ~np.asarray(is_present)
 
+    def _select_texts(self, table: pa.Table, name: str) -> set[str]:
+        """Return the texts to look for in a column. If the table lacks the column of a text, it may be in any."""
+        others = {each.lower() for each in table.column_names} - {name.lower()}
+        return {text for column, text in self._masks if column not in others}
+
     def _iter_equal_cells(self, table: pa.Table) -> Iterator[tuple[str, str, Array]]:
         for name, column in zip(table.column_names, table.columns, strict=True):
             is_comparable = _is_text(column.type) or pa.types.is_integer(column.type)
-            if self.texts and name not in self._outputs and (is_comparable or name in self.keys):
+            is_named = any(name.lower() == each for each, _ in self._masks) and not pa.types.is_nested(column.type)
+            if is_named or (self.texts and name not in self._outputs and (is_comparable or name in self.keys)):
                 cells = _to_text(column)
-                for text in self.texts:
+                for text in self._select_texts(table, name):
                     if (is_equal := np.asarray(pc.equal(cells, text).fill_null(False))).any():
                         yield name, text, is_equal
 

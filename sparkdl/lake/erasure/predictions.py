@@ -42,7 +42,11 @@ from sparkdl.storage.pinning import build_conflict, pin_files
 from sparkdl.storage.staging import list_stagings, remove_leftovers
 
 DRAFT = re.compile(r"(.*/)?\.([^/]+\.parquet)\.[0-9a-f]{8}")  # what a killed `write_bytes` leaves
-NAMED = "has a text of --mask in {}. Delete its rows from the lake and from there."
+NAMED = "has a text of --mask in {}. If it names the person there, delete its rows from the lake and from there."
+IN_COLUMNS = (
+    "has a text of --mask in {{}}, in the column {}. Name the column that identifies the person, as in --mask "
+    "COLUMN=VALUE. If the text names the person there, delete those rows from the lake and from there."
+)
 UNMATCHED = "has rows that the lake lacks in {}. Pass the id that they have there as --mask ID, or delete them."
 REQUESTS = "has requests in {}, which only an id can tell apart. Pass the person's id as --mask ID."
 UNREADABLE = "has files that cannot be searched: {}. Delete the person's rows from them."
@@ -171,7 +175,9 @@ class _Search:
 
     def describe_remains(self, label: str) -> list[str]:
         """Return one sentence for each reason why files are left."""
-        sentences = [f"{label} {text.format(format_partition_values(names))}" for text, names in self._left.items()]
+        sentences = [
+            f"{label} {text.replace('{}', format_partition_values(names), 1)}" for text, names in self._left.items()
+        ]
         return [sentence + HISTORY * self._is_table for sentence in sentences]
 
     def _parse_partition(self, name: str) -> str | None:
@@ -224,14 +230,14 @@ class _Search:
                 continue
             text = name if is_parquet else f"{name} {content.decode(errors='replace')}"
             is_result = table is not None and {self._task.result_column, "probability"} & {*table.column_names}
-            if matcher.has_word(pa.array([text], pa.large_string())):
+            if matcher.has_word(pa.array([text], pa.large_string()), matcher.texts):
                 self._left[NAMED].append(name)
             elif table is None and PART_FILE.fullmatch(name):
                 self._left[UNREADABLE].append(name)
             elif is_result:
                 yield _File(name, content, table)
-            elif table is not None and matcher.has_text(table):
-                self._left[NAMED].append(name)
+            elif table is not None and (columns := matcher.find_columns(table)):
+                self._left[IN_COLUMNS.format(", ".join(columns))].append(name)
 
     def _is_loss(self, matcher: RowMatcher, value: str | None, unmatched: Collection[Array | None]) -> bool:
         """Return whether the stored rows are a learned partition's, and the unmatched ones are what it has lost."""
@@ -250,8 +256,8 @@ class _Search:
 
     def _find_doubt(self, matcher: RowMatcher, name: str, rows: pa.Table, value: str | None) -> str | None:
         """Return why the remaining rows of a file may include the person's, or None."""
-        if matcher.has_text(rows):
-            return NAMED
+        if columns := matcher.find_columns(rows):
+            return IN_COLUMNS.format(", ".join(columns))
         if is_request_log(name):
             return None if matcher.texts else REQUESTS
         unmatched = matcher.find_unmatched_rows(rows, value, strict=not matcher.texts)

@@ -41,18 +41,26 @@ LOG_FOLDER = "serving"
 TEMPORARY = re.compile(r"\..+\.(json|html)\.[0-9a-f]{8}")  # what a killed writer leaves; see `make_temporary_path`
 
 
-def collect_categories(registry: Registry, versions: Collection[str]) -> set[str]:
-    """Collect the categories in the vocabularies and statistics of versions, as far as their files are readable."""
+def parse_masks(texts: Collection[str]) -> set[tuple[str, str]]:
+    """Return (column in lower case or "", value) pairs. COLUMN=VALUE also counts whole, since an id may have a "="."""
+    matches = filter(None, (re.fullmatch(r"([^=]+)=\s*([^=\s].*)", text) for text in texts))
+    return {("", text) for text in texts} | {(match[1].strip().lower(), match[2]) for match in matches}
+
+
+def collect_categories(registry: Registry, versions: Collection[str], column: str = "") -> set[str]:
+    """Collect the categories of one column or of all, from the readable vocabularies and statistics of versions."""
     values = set[object]()
     for name in versions:
         folder = posixpath.join(registry.root, "versions", name)
         with suppress(OSError, *DAMAGED):
             stored = read_checksummed_json(registry.files, posixpath.join(folder, STATISTICS))
-            columns = ReferenceStatistics.from_json(stored).columns.values()
-            values.update(*(column.counts for column in columns if isinstance(column, CategoryCounts)))
+            columns = ReferenceStatistics.from_json(stored).columns.items()
+            values.update(
+                *(c.counts for n, c in columns if isinstance(c, CategoryCounts) and column in ("", n.lower()))
+            )
         with suppress(OSError, SparkdlError):
             vocabularies = get_vocabularies(load(posixpath.join(folder, "model")).data)
-            values.update(*(vocabulary.to_pylist() for vocabulary in vocabularies.values()))
+            values.update(*(each.to_pylist() for n, each in vocabularies.items() if column in ("", n.lower())))
     return {text for text in map(str, values) if len(text) >= MIN_VALUE_LENGTH}
 
 
@@ -86,7 +94,7 @@ class QuoteRemover:
 
     def mask(self, text: str) -> str:
         """Replace the erased values, and each of `texts` in any letter case unless it is part of a word or a number."""
-        for wanted in sorted(self.texts, key=len, reverse=True):
+        for wanted in sorted({value for _, value in parse_masks(self.texts)}, key=len, reverse=True):
             pattern = rf"(?<![^\W_]){re.escape(wanted)}(?![^\W_])"
             if wanted.isdigit() and len(wanted) <= MAX_DATE_DIGITS:
                 pattern = rf"(?<!\d[.,-]){pattern}(?![.,-]\d)"

@@ -7,7 +7,7 @@ import posixpath
 from collections.abc import Collection
 
 from sparkdl._compat import check_format_version
-from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories
+from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories, parse_masks
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 
@@ -45,6 +45,8 @@ def record_quoting_queries(quotes: QuoteRemover, deleted: Collection[str]) -> No
 
 def find_versions_with_categories(registry: Registry, texts: Collection[str]) -> tuple[str, ...]:
     """Return the versions that have one of `texts` as a category, in any letter case."""
-    wanted = {text.lower() for text in texts}
-    names = (version.name for version in registry.versions() if wanted)
-    return tuple(name for name in names if wanted & {value.lower() for value in collect_categories(registry, [name])})
+
+    def has_text(version: str, column: str, text: str) -> bool:
+        return text.lower() in map(str.lower, collect_categories(registry, [version], column))
+
+    return tuple(v.name for v in registry.versions() if any(has_text(v.name, *mask) for mask in parse_masks(texts)))

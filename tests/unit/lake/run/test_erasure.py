@@ -254,6 +254,13 @@ def test_a_masked_id_that_the_lake_still_has_leaves_the_erasure_incomplete(job):
     assert not job.erase(mask=["person-3-2."]).known_to
 
 
+def test_a_mask_with_a_column_is_no_category_of_another_column(job):
+    assert job.erase(mask=["Tag=person-3-2."]).known_to
+    job.registry.pin("asked by person-3-2.")
+    assert not job.erase(mask=["customer=person-3-2."]).known_to
+    assert job.registry.read_status().pin.reason == "asked by [erased]"
+
+
 def test_the_deletion_may_empty_the_newest_partition(job):
     job.lake.write(4, job.lake[4][:0])
     assert "Ignore data.featurs" in str(job.erase(use_current=["data.featurs"]))
