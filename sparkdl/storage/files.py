@@ -293,10 +293,13 @@ def _create_like(path: str, original: str) -> BinaryIO:
 
 def try_replace_file(source: str, target: str) -> bool:
     """Atomically move a local file to `target`, which may exist. Return False if the mount cannot do that."""
-    with _ignore_errors((*CANNOT_RENAME, errno.EBUSY)):  # busy if the file itself is mounted
+    try:
         os.replace(source, target)
-        return True
-    return False
+    except OSError as e:
+        if e.errno not in (*CANNOT_RENAME, errno.EBUSY):  # busy if the file itself is mounted
+            raise
+        return False
+    return True
 
 
 def replace_file(source: str, target: str) -> None:

@@ -2,8 +2,8 @@
 
 sparkdl monitor config.toml --as-of 2013-02-01
 
-The exit code is 4 if the inputs or the predictions have changed, 5 if the metric has become worse, and 6 if scoring or
-retraining has fallen behind.
+The exit code is 4 if the inputs or the predictions have changed or the metric is worse than at promotion, 5 if the
+metric is worse than usual, and 6 if scoring or retraining has fallen behind.
 """
 
 from __future__ import annotations

@@ -96,6 +96,7 @@ def erase(
             that was read. Nothing is deleted. Repeat the call.
         DataError: If the replacement cannot be trained on the remaining rows, or is much worse. Nothing is deleted.
             Also if a confirmed erasure is incomplete. The message then names what is left.
+        IncompleteError: If the replacement is in production, but MLflow was not updated. Repeat the call.
         TrainingError: If training fails. Nothing is deleted.
     """
     config = load_retraining_config(config)
@@ -227,7 +228,7 @@ def _delete(plan: Erasure, registry: Registry, mlflow_uri: str | None, reason: s
         erased -= collect_categories(registry, remaining)
     quotes = QuoteRemover(registry, erased, mask)
     if mlflow_uri:
-        sync_champion_alias(registry, mlflow_uri)
+        sync_champion_alias(registry, mlflow_uri, plan)
         delete_mirrored_versions(registry, mlflow_uri, plan.mlflow_versions)
     quotes.remove(skipped=plan.versions)
     record_quoting_queries(quotes, plan.versions)

@@ -20,6 +20,7 @@ from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.storage.outputs import commit_rows
 from sparkdl.storage.staging import get_draft_url, lock_for_commit, stage_output, stage_partitions
 
+WRITE_ERRORS: tuple[type[Exception], ...] = (OSError, *SPARK_ERRORS)
 # The S3A committers and managed platforms refuse the mode before they start a job.
 REFUSED_OVERWRITE = re.compile(
     "not support dynamicPartitionOverwrite|Dynamic Partition Overwrite is enabled but|"
@@ -72,7 +73,7 @@ def try_writer(writer: DataFrameWriter, spark: SparkSession, path: str, partitio
         try:
             with stage(files, url) as staging:
                 writer.save(get_draft_url(staging, url))
-        except (*SPARK_ERRORS, OSError) as e:
+        except WRITE_ERRORS as e:
             # A policy may allow only the output's own prefix.
             if url.partition("://")[0] not in OBJECT_SCHEMES or not re.search("AccessDenied|403", str(e)):
                 raise

@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 MAX_ORDER_COLUMNS = 4  # each costs a sort of the partitions that are still in doubt
 SUM = "decimal(38,0)"
 
+READ_ERRORS: tuple[type[Exception], ...] = (DataError, *SPARK_ERRORS)
+
 
 def find_appended_partitions(
     rows: DataFrame,
@@ -64,7 +66,7 @@ def find_appended_partitions(
         try:
             for value in _find_runs(order(), open_values):
                 del open_values[value]
-        except (DataError, *SPARK_ERRORS) as e:  # the version has been vacuumed, or a join hides the files
+        except READ_ERRORS as e:  # the version has been vacuumed, or a join hides the files
             if cancellation := find_cancellation(e):
                 raise cancellation from e
             log.debug("cannot order the rows: %s", summarize_error(e))
