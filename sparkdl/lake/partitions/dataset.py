@@ -173,7 +173,8 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         if isinstance(self._source, FileSource):
             self._source.info = info and self._task.describe_input(info).info
         splits = manifest.splits or self._choose_splits(manifest)
-        needed = {name for each in (*manifest.earlier, *splits.values()) for name in each.columns}
+        needed = {name for split in splits.values() for name in split.columns}
+        needed.update(*(trained.columns for trained in manifest.earlier))
         self._optional_columns = tuple(sorted(needed - {*self._columns, PARTITION}))
         fresh, read, read_with_draws = self._open_selected_partitions(manifest, window, splits)
         train = read_with_draws((*window.train, *window.replay))

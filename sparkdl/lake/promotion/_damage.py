@@ -49,10 +49,10 @@ class Damage:
     standard_error: float
     margin: float
 
-    def is_large(self, tolerance: float = TOLERANCE) -> bool:
+    def is_large(self, tolerance: float = TOLERANCE, noise_factor: float = 1.0) -> bool:
         """Return whether the loss on all rows exceeds both the tolerance and what noise explains."""
         new, old = self._to_errors(self.total)
-        return new - old - self.margin > self._compute_limit(old, self.total.rows, tolerance, 1.0)
+        return new - old - self.margin > self._compute_limit(old, self.total.rows, tolerance, noise_factor)
 
     def is_large_elsewhere(self, partitions: Sequence[MetricComparison]) -> bool:
         """Return whether the loss is large without the partition that gains most, whose errors can hide it."""
@@ -61,7 +61,7 @@ class Damage:
             return False
         new = sum(part.rows * part.challenger for part in others) / rows
         old = sum(part.rows * (part.champion or 0.0) for part in others) / rows
-        return replace(self, total=MetricComparison(rows, new, old)).is_large()
+        return replace(self, total=MetricComparison(rows, new, old)).is_large(noise_factor=PARTITION_NOISE)
 
     def is_confirmed(self, partitions: Sequence[MetricComparison]) -> bool:
         """Return whether the candidate keeps up with production on the last two `partitions`, as after a change."""
