@@ -127,7 +127,7 @@ def assert_continues(versions, expected, **tolerance):
     np.testing.assert_allclose(stored, expected[:-1], **tolerance)
     assert versions[-1].parent == versions[-1].about["replaces"] is not None
     assert versions[-1].about["evaluation"]["score"]["champion"] is not None
-    assert np.abs(new - expected[-1]).mean() < 0.1
+    assert np.abs(np.subtract(new, expected[-1])).mean() < 0.1
 
 
 @pytest.fixture
