@@ -68,9 +68,10 @@ def plan_replacement(
         )
     partitions = tuple(p for p in listing.partitions if to_key(p.value) <= to_key(as_of))
     listing = replace(listing, partitions=partitions, until=as_of)
-    learned = listing.partition_values
+    manifest = None
     with suppress(ModelFormatError):
-        learned = registry.read_manifest(production).partition_values
+        manifest = registry.read_manifest(production)
+    learned = (manifest or listing).partition_values
     status = registry.read_status()
     passed_over = {value for value in listing.partition_values if to_key(value) < to_key(learned[-1])}
     passed_over -= {*learned, *status.accepted}
@@ -94,7 +95,7 @@ def plan_replacement(
     # The first run fits the encoder and sizes the network, so it needs half of what remains.
     middle = trained[(len(trained) - 1) // 2] if trained else as_of
     cutoffs = [value for value in cutoffs if to_key(value) >= to_key(middle)]
-    repetition = Repetition(policy, left_out, frozenset(learned))
+    repetition = Repetition(policy, left_out, frozenset(learned), manifest)
     return Replacement(config, production, tuple(cutoffs), repetition, tuple(differences))
 
 
