@@ -56,7 +56,7 @@ SHOPS = make_shops()
 
 
 def fit_shops(strategy, workers=4, optimizer=None, training=None, **options):
-    spec = {"features": ["shop", "x"], "label": "y", "valid_fraction": 0.2}
+    spec = {"features": ["shop", "x"], "label": "y", "valid_fraction": 0.2, "min_category_count": 1}
     training = EXACT | (training or {})
     optimizer = optimizer or optim.SGD(0.1)
     return sparkdl.fit(
@@ -190,7 +190,8 @@ def test_changed_rows_spread_on_a_graph_that_never_reaches_the_exact_mean(sparse
 def test_the_driver_gets_the_model_that_asynchronous_sparse_gossip_validated(sparse_tables):
     training = EXACT | {"epochs": 4, "steps_per_epoch": 2, "ema_decay": 0.8}
     options = {"strategy": Gossip(asynchronous=True), "workers": 4, "optimizer": optim.Muon(0.02), "valid": SHOPS}
-    model = sparkdl.fit(SHOPS, SMALL, {"features": ["shop", "x"], "label": "y"}, training=training, **options)
+    spec = {"features": ["shop", "x"], "label": "y", "min_category_count": 1}
+    model = sparkdl.fit(SHOPS, SMALL, spec, training=training, **options)
     assert model.evaluate(SHOPS)["loss"] == pytest.approx(model.history["val_loss"][-1], rel=1e-9)
 
 

@@ -20,6 +20,7 @@ MIN_ROWS = 10
 MOST = 0.9  # of the rows
 FEATURE_FACTOR = 5.0  # from the most similar partition; the wind of a storm stays below it
 RANGE_MARGIN = 0.5  # share of the usual range by which the typical value must exceed it
+RANGE_PARTITIONS = 4  # fewer do not show the usual range, as two calm days do not show a windy one
 MAX_UNSEEN = 0.5  # share of new values in an ordinary partition, above which a column holds identifiers
 NUMBER = r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
@@ -45,7 +46,8 @@ def describe_odd_numbers(new: Array, usual: Sequence[Array]) -> str | None:
         return describe_factor(factor)
     lows, highs = np.transpose([np.quantile(x, [0.02, 0.98]) for x in usual])
     excess = np.maximum(lows.min() - new, new - highs.max())
-    if np.mean(excess > 0) >= MOST and np.median(excess) > RANGE_MARGIN * (highs.max() - lows.min()):
+    margin = RANGE_MARGIN * max(1, RANGE_PARTITIONS / len(usual)) ** 2
+    if np.mean(excess > 0) >= MOST and np.median(excess) > margin * (highs.max() - lows.min()):
         return "are far outside the usual range"
     return None
 

@@ -140,7 +140,8 @@ def _describe_lost_correlation(new: _Scored, learned: Sequence[_Scored], unseen:
     if found > min(_correlate([scored]) for scored in learned) - DAILY_VARIATION:
         return None
     typical = _correlate(learned)
-    is_reversed = found < min(-2 / math.sqrt(count), -typical / 2, typical - 4 / math.sqrt(count)) and typical > 0
+    noise = max(2 / math.sqrt(count), 1.5 * DAILY_VARIATION)
+    is_reversed = found < min(-noise, -typical / 2, typical - 4 / math.sqrt(count)) and typical > 0
     is_lost = False
     # Overfitting inflates the correlation of the learned rows, so only held-out ones can show that it was lost.
     if (unseen_rows := sum(len(scored.targets) - 1 for scored in unseen)) >= MIN_ROWS:
