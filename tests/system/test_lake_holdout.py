@@ -38,9 +38,9 @@ class Lake:
         (self.folder / f"lake/day={day}").mkdir(parents=True, exist_ok=True)
         rows.to_parquet(self.folder / f"lake/day={day}/{name}.parquet", index=False)
 
-    def configure(self, features=("x",), **evaluation):
+    def configure(self, features=("x",), key=(), **evaluation):
         sections = {
-            "data": {"features": list(features), "label": "y", "task": "regression"},
+            "data": {"features": list(features), "label": "y", "task": "regression", "key": list(key)},
             "model": {"name": "mlp", "hidden": [8]},
             "training": {"epochs": 20, "workers": 1},
             "evaluation": {"slices": ["id"], **evaluation},
@@ -77,6 +77,15 @@ def test_every_frequent_combination_is_learned_and_held_out_even_in_one_partitio
 def test_a_small_lake_holds_out_enough_rows(spark, tmp_path, count, options, expected):
     lake = Lake(spark, tmp_path, {day: make_rows(day, count) for day in (1, 2)})
     assert len(lake.split(**options)[2]) == pytest.approx(expected, rel=0.3)
+
+
+def test_a_key_with_few_values_still_holds_out_one_of_them(spark, tmp_path):
+    keys = spark.range(40).withColumnRenamed("id", "z")
+    unlucky = [row.z for row in keys.where(hash_to_unit_interval(keys, ["z"]) > 0.3).head(4)]
+    days = {day: make_rows(day).assign(z=unlucky * 100) for day in (1, 2)}
+    _, train, held_out = Lake(spark, tmp_path, days).split(key=["z"])
+    assert (len(held_out), held_out.z.nunique()) == (200, 1)
+    assert not {*held_out.z} & {*train.z}
 
 
 @pytest.mark.parametrize("change", ["labels", "append", "add feature", "drop feature", "fraction"])

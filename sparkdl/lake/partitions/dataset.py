@@ -29,6 +29,7 @@ from sparkdl.lake.partitions.holdout import (
     build_holdout_filter,
     build_sample_filter,
     count_up_to,
+    include_first_key,
     inherit_splits,
 )
 from sparkdl.lake.partitions.invalid_rows import Files, locate_invalid_row
@@ -297,11 +298,14 @@ class LakeTable(AbstractContextManager["LakeTable"]):
             return {}
         if window.known == window.holdout and not is_given(self._config, "evaluation.holdout_fraction"):
             usable = self._build_partition_filter([value for value in window.known if splits[value].fraction])
-            rows = count_up_to(holdout.where(usable & (F.col(DRAW) < 1)), math.ceil(HELD_OUT_ROWS / fraction))
+            candidates = holdout.where(usable & (F.col(DRAW) < 1))
+            rows = count_up_to(candidates, math.ceil(HELD_OUT_ROWS / fraction))
             raised = min(math.ceil(100 * HELD_OUT_ROWS / max(rows, 1)) / 100, MAX_HOLDOUT_FRACTION)
+            if self._config.data.spec.key and not count_up_to(candidates.where(F.col(DRAW) < raised), 1):
+                raised = include_first_key(candidates) or raised
         sized = {}
         for value, split in splits.items():
-            limit = raised if value in window.known else fraction
+            limit = raised if value in window.known or split.is_key else fraction  # a key's rows stay together
             is_readable = {*split.columns} <= {*holdout.columns}
             sized[value] = split._replace(fraction=min(split.fraction, limit) if is_readable else 0.0)
         return sized

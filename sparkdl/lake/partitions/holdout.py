@@ -107,6 +107,12 @@ def build_sample_filter(fraction: float, salt: str) -> Column:
     return _to_unit_interval(F.col(DRAW), F.lit(salt)) < fraction
 
 
+def include_first_key(df: DataFrame) -> float | None:
+    """Return the fraction that holds out one key of a result of `add_draws`, or None if it has no second key."""
+    ((lowest, highest),) = df.agg(F.min(DRAW), F.max(DRAW)).collect()
+    return None if lowest == highest else float(lowest) + 0.5 / RESOLUTION
+
+
 def count_up_to(df: DataFrame, limit: int) -> int:
     """Count at most `limit` rows."""
     try:

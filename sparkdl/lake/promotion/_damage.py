@@ -63,10 +63,11 @@ class Damage:
         old = sum(part.rows * (part.champion or 0.0) for part in others) / rows
         return replace(self, total=MetricComparison(rows, new, old)).is_large(noise_factor=PARTITION_NOISE)
 
-    def is_confirmed(self, partitions: Sequence[MetricComparison]) -> bool:
-        """Return whether the candidate keeps up with production on the last two `partitions`, as after a change."""
+    def is_confirmed(self, partitions: Sequence[MetricComparison], *, needs_gain: bool = False) -> bool:
+        """Return whether the candidate keeps up with production, or clearly beats it, on the last two `partitions`."""
+        limit = -TOLERANCE if needs_gain else TOLERANCE
         errors = map(self._to_errors, partitions[-2:])
-        return len(partitions) > 1 and all(new - old - self.margin <= TOLERANCE * abs(old) for new, old in errors)
+        return len(partitions) > 1 and all(new - old - self.margin <= limit * abs(old) for new, old in errors)
 
     def is_ruined(self, partition: MetricComparison) -> bool:
         """Return whether the loss on one partition is far larger still, and the others do not make up for it."""

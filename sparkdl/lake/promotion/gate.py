@@ -198,6 +198,7 @@ def check_safety(
         elif is_replacement:
             reasons.append("it could not be checked on rows that neither version has learned")
         warning = f"the held-out rows are too few to compute the {metric}, so the new version was not checked."
+        warning += " If this repeats, raise evaluation.holdout_fraction, or choose a data.key with more values."
         return PromotionVerdict(metric, MetricComparison(0, math.nan), reasons=tuple(reasons), warnings=(warning,))
     return apply_safety_rules(
         evidence, config, fresh=fresh, recent=recent, is_replacement=is_replacement, adds_class=adds_class
@@ -229,12 +230,13 @@ def apply_safety_rules(
     newest = [parts[value] for value in fresh if value in parts]
     # A confidence of a half or more puts the burden of proof on the candidate.
     has_adapted = damage is not None and damage.is_excused(verdict.score, newest, needs_proof=config.confidence >= 0.5)
-    is_confirmed = damage is not None and damage.is_confirmed([parts[v] for v in recent or parts if v in parts])
+    latest = [parts[value] for value in recent or parts if value in parts]
+    is_confirmed = damage is not None and damage.is_confirmed(latest)
     is_weak = verdict.score.rows < MIN_ROWS or _scores_next_to_nothing(verdict)
     verdict = _summarize_gains(_warn_of_little_evidence(verdict) if is_weak else verdict, gains, config)
     is_excused = has_adapted or is_weak or (adds_class and config.confidence < 0.5)
     verdict = _apply_limits(verdict, config, needs_gain=not is_excused)
-    if not (has_adapted and is_confirmed):
+    if not (has_adapted and damage is not None and damage.is_confirmed(latest, needs_gain=True)):
         verdict = _reject_below_baseline(verdict, config, is_replacement)
     verdict = _reject_large_loss(verdict, damage, newest)
     if (

@@ -93,6 +93,13 @@ def test_the_safety_check_excuses_only_a_model_that_is_better_on_the_last_two_pa
     assert reason == "it is worse with a probability of 100%"
 
 
+def test_two_ordinary_partitions_confirm_no_change(shifted):
+    """The candidate has learned an odd partition. The next two favor neither version."""
+    rows = stack([10] * 5 + [13, 11.5, 11.5])
+    verdict = check_safety(shifted(13), shifted(10), rows, SAFETY, fresh=["5", "6", "7"])
+    assert verdict.reasons == ("it is worse than a constant prediction",)
+
+
 def test_with_few_rows_only_a_far_worse_model_is_rejected(shifted):
     few = stack([10, 10], rows=4)
     assert "far worse" in check_safety(shifted(10.5), shifted(10), few, SAFETY).reasons[0]
