@@ -23,10 +23,12 @@ from sparkdl.lake.promotion.baseline import describe_baseline
 from sparkdl.lake.promotion.gate import PromotionVerdict, choose_metric
 from sparkdl.lake.promotion.scores import MetricComparison, check_models_comparable, check_same_goal
 from sparkdl.lake.registry.reader import MANIFEST
+from sparkdl.lake.registry.status import QuarantineEntry
 from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.maintenance import maintain_registry
 from sparkdl.lake.run.policy import choose_policy
 from sparkdl.lake.run.runner import STATISTICS, RetrainResult, RetrainRun
+from sparkdl.lake.run.sampling import PartitionSampler
 from sparkdl.lake.run.selection import Ancestry, DataSelector
 from sparkdl.lake.sources.base import guard_reads
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
@@ -47,7 +49,7 @@ def add_version(
 
     The model may have learned any row up to `as_of`, including rows that the lake has lost. Runs therefore compare
     versions only on later partitions, and an erasure always deletes it. The lake's rows up to `as_of` become the
-    reference of the data checks and the monitor.
+    reference of the data checks and the monitor. Odd partitions are quarantined, as in a first run.
 
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
@@ -117,9 +119,13 @@ def _publish(run: RetrainRun, model: TrainedModel, digest: str) -> Version:
         check_same_goal(production, config.resolve_task())
         check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
     ancestry = Ancestry(None, None, model.data, None, status, (), ())
-    selector = DataSelector(config, "adaptive", run.lake, ancestry, run.record, run.phases, lambda _: None)
+    entries = list[QuarantineEntry]()
+    selector = DataSelector(config, "adaptive", run.lake, ancestry, run.record, run.phases, entries.extend)
+    sampler = PartitionSampler(config, run.lake, None, None, model.data)
     with run.phases:
-        selection = selector.select(run.lake.list_partitions(run.as_of), lambda _: {})
+        selection = selector.select(run.lake.list_partitions(run.as_of), sampler.find_surprises)
+    # Earlier findings stay, because some of them need a model to be repeated.
+    registry.update_quarantine((), [entry for entry in entries if entry not in status.quarantine])
     # Nothing shows which state of a partition the model has learned, or that it has left out any row.
     partitions = tuple(p._replace(is_outdated=True) for p in selection.manifest.partitions)
     manifest = replace(selection.manifest, partitions=partitions, splits={})

@@ -269,7 +269,7 @@ class RetrainRun:
             None if parent is None else parent.data,
             None if champion == parent_version else self._read_manifest(champion),
             self._status,
-            tuple(about.get("lasting", ())),
+            about.get("lasting", ()),
             self._list_repeated_withdrawn_versions(),
             unsampled=tuple(self._iter_unsampled_holds()),
             repetition=self.repetition,
@@ -362,7 +362,7 @@ class RetrainRun:
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         metadata = self._build_version_metadata(champion, parent_version, verdict)
-        metadata["lasting"] = list(selection.lasting)
+        metadata["lasting"] = dict(selection.lasting)
         metadata["fresh"] = list(selection.window.fresh)  # for a rollback that cannot read the manifest
         metadata["baseline"] = describe_baseline(trained.model)
         return Draft(trained.model, selection, write_version_files, stringify_non_finite(metadata))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -103,7 +103,7 @@ class Selection:
         rows: Their rows, as `RetrainingDataSource.read_training_window` returns them.
         report: The results of the data checks.
         skipped: Excluded and quarantined partitions.
-        lasting: New partitions that contradict the parent version, but belong to a lasting change.
+        lasting: The reason for each new partition that contradicts the parent version, but belongs to a lasting change.
         rewritten: Partitions that this run learns again, because their earlier rows may have gone or been corrected.
     """
 
@@ -113,7 +113,7 @@ class Selection:
     rows: Any
     report: DataCheckResults
     skipped: frozenset[str]
-    lasting: tuple[str, ...] = ()
+    lasting: Mapping[str, str] = field(default_factory=dict)
     rewritten: tuple[str, ...] = ()
 
     @property
@@ -165,7 +165,7 @@ class Ancestry:
     info: DataInfo | None
     production_manifest: Manifest | None
     status: RegistryStatus
-    lasting: tuple[str, ...]
+    lasting: Collection[str]
     repeated: tuple[str, ...]
     unsampled: tuple[Partition, ...] = field(default=(), kw_only=True)
     repetition: Repetition | None = field(default=None, kw_only=True)
@@ -226,7 +226,7 @@ class DataSelector:
                 surprises = find_surprises(selection) if checks.quarantine else {}
                 if not quarantine.add_surprises(surprises, trusted=trusted):
                     passed = (*window.train, *window.holdout)
-                    return replace(selection, lasting=tuple(quarantine.lasting))
+                    return replace(selection, lasting=quarantine.lasting)
         finally:
             entries = quarantine.list_entries(passed)
             if "checks" in self.record:

@@ -17,6 +17,7 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.lake.formatting import format_number
 
 MIN_ROWS = 10
+FEW_ROWS = 3  # these show only a gross error
 MOST = 0.9  # of the rows
 FEATURE_FACTOR = 5.0  # from the most similar partition; the wind of a storm stays below it
 RANGE_MARGIN = 0.5  # share of the usual range by which the typical value must exceed it
@@ -52,13 +53,13 @@ def describe_odd_numbers(new: Array, usual: Sequence[Array]) -> str | None:
     return None
 
 
-def is_negated(new: Array, usual: Sequence[Array]) -> bool:
+def is_negated(new: Array, usual: Sequence[Array], fewest: int = MIN_ROWS) -> bool:
     """Return whether numbers (N,) that have one sign in the `usual` partitions have the other one, at a like size."""
     known = np.concatenate(usual)
-    if min(np.count_nonzero(new), np.count_nonzero(known)) < MIN_ROWS:
+    if np.count_nonzero(new) < fewest or np.count_nonzero(known) < MIN_ROWS:
         return False
     has_other_sign = np.sign(new[new != 0]).mean() * np.sign(known[known != 0]).mean() < -MOST
-    return bool(has_other_sign and new.mean() / known.mean() < -0.5)
+    return bool(has_other_sign and new.mean() / known.mean() < -0.5 and all(x.sum() * new.sum() <= 0 for x in usual))
 
 
 def has_unseen_categories(new: Array, usual: Sequence[Array]) -> bool:
@@ -74,14 +75,15 @@ def has_unseen_categories(new: Array, usual: Sequence[Array]) -> bool:
 
 
 def measure_rescaling(
-    new: tuple[Array, Array | None], usual: Sequence[tuple[Array, Array | None]], least: float
+    new: tuple[Array, Array | None], usual: Sequence[tuple[Array, Array | None]], least: float, fewest: int = MIN_ROWS
 ) -> float | None:
     """Return the factor by which values have changed scale, if it is `least` or more from every usual partition.
 
-    Each partition is given as its values and their predictions, or None. A change that was predicted does not count.
+    Each partition is given as its values and their predictions, or None. A change that was predicted does not count,
+    and neither does a partition with under `fewest` nonzero values.
     """
-    size, error = _measure_log_size(*new)
-    sizes = np.array([_measure_log_size(*each)[0] for each in usual])
+    size, error = _measure_log_size(*new, fewest)
+    sizes = np.array([_measure_log_size(*each, fewest)[0] for each in usual])
     sizes = sizes[np.isfinite(sizes)]
     if not len(sizes):
         return None
@@ -95,7 +97,7 @@ def describe_factor(factor: float) -> str:
     return f"are {format_number(max(factor, 1 / factor), 2)} times {'larger' if factor > 1 else 'smaller'} than usual"
 
 
-def _measure_log_size(values: Array, predictions: Array | None) -> tuple[float, float]:
+def _measure_log_size(values: Array, predictions: Array | None, fewest: int) -> tuple[float, float]:
     """Return the log of the size of the nonzero values, relative to that of any predictions, and its standard error.
 
     The size is the squared mean of the square roots, which suits both counts and heavy tails.
@@ -103,7 +105,7 @@ def _measure_log_size(values: Array, predictions: Array | None) -> tuple[float, 
     is_used = values != 0
     roots = np.sqrt(np.abs(values[is_used]))
     expected = np.ones_like(roots) if predictions is None else np.sqrt(np.abs(predictions[is_used]))
-    if len(roots) < MIN_ROWS or not expected.any():
+    if len(roots) < fewest or not expected.any():
         return math.nan, math.nan
     error = np.std(roots / roots.mean() - expected / expected.mean()) / math.sqrt(len(roots))
     return 2 * math.log(roots.mean() / expected.mean()), 2 * float(error)

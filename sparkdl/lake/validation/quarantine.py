@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -16,6 +15,7 @@ from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.status import QuarantineEntry
 
 LASTING_PARTITIONS = 3  # this many like surprises in a row are a real change, as are twice as many of any kind
+LIKE_FACTOR = 3.0  # within which two changes of scale are alike
 
 MAX_DELETED_SHARE = 0.5  # a held partition may lose this share of its rows and stay held, as with a sketch
 
@@ -34,7 +34,7 @@ class Quarantine:
 
     Attributes:
         found: The reason for each partition that this run has quarantined.
-        lasting: Surprising partitions that are trained on nevertheless.
+        lasting: The reason for each surprising partition that is trained on nevertheless.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Quarantine:
         config: DataQualityChecksConfig,
         listing: Manifest,
         earlier: Iterable[QuarantineEntry] = (),
-        changing: Iterable[str] = (),
+        changing: Collection[str] = (),
         *,
         accepted: Mapping[str, str] | None = None,
         unsampled: Iterable[Partition] = (),
@@ -61,9 +61,10 @@ class Quarantine:
         self._rewritten = {value: undecided[value] for value in undecided.keys() - self._earlier.keys()}
         self._reopened = set[str]()
         self._notes = list[str]()
-        self._changing = {*changing}
+        # Earlier releases stored the partitions without their reasons.
+        self._changing = changing if isinstance(changing, Mapping) else dict.fromkeys(changing, "")
         self.found = dict[str, str]()
-        self.lasting = list[str]()
+        self.lasting = dict[str, str]()
 
     @property
     def skipped(self) -> set[str]:
@@ -145,12 +146,18 @@ class Quarantine:
 
     def add_surprises(self, reasons: Mapping[str, str], *, trusted: Collection[str] = ()) -> bool:
         """Quarantine surprises unless they are `trusted`, last or recur. Return whether `skipped` changed."""
-        self.lasting = []
+        self.lasting = {}
         for values in self._group_consecutive({*self._select_undecided(reasons), *self._changing}):
-            kinds = {value: _classify_finding(reasons[value]) for value in values if value in reasons}
-            counts = Counter(kinds.values())
-            is_settled = len(values) >= 2 * LASTING_PARTITIONS or self._changing & {*values}
-            self.lasting += [value for value, kind in kinds.items() if is_settled or counts[kind] >= LASTING_PARTITIONS]
+            findings = {value: reasons[value] for value in values if value in reasons}
+            # A finding with a factor differs even from the learned part of a change, so it does not continue it.
+            continued = {_parse_finding(self._changing[value]) for value in values if value in self._changing}
+            for value, reason in findings.items():
+                alike = {other: text for other, text in findings.items() if _agree(reason, text)}
+                kind, factor = _parse_finding(reason)
+                if len(alike) >= LASTING_PARTITIONS or len(findings) >= 2 * LASTING_PARTITIONS:
+                    self.lasting |= alike
+                elif value in self._changing or (factor == 1 and (kind, factor) in continued):
+                    self.lasting[value] = reason
         recurring = self._find_recurring(reasons)
         released = recurring & self._earlier.keys() - self._reopened
         self._reopened |= released
@@ -161,11 +168,11 @@ class Quarantine:
         """Find the partitions in which one kind of finding occurs three times at equal intervals, as on Sundays."""
         positions = {value: i for i, value in enumerate(self._listing.partition_values)}
         findings = {value: entry.reason for value, entry in self._earlier.items() if not entry.version} | {**reasons}
-        kinds = {positions[v]: _classify_finding(reason) for v, reason in findings.items() if v in positions}
+        texts = {positions[value]: reason for value, reason in findings.items() if value in positions}
         recurring = set[int]()
         for last in (positions[value] for value in reasons):
-            for middle in (i for i in kinds if i < last):
-                if kinds[last] == kinds[middle] == kinds.get(2 * middle - last):
+            for middle in (i for i in texts if i < last):
+                if all(_agree(texts[middle], texts.get(i, "")) for i in (2 * middle - last, last)):
                     recurring |= {2 * middle - last, middle, last}
         return {value for value, position in positions.items() if position in recurring}
 
@@ -174,7 +181,8 @@ class Quarantine:
         advice = "Rewrite it, or list it in checks.accept or checks.exclude."
         warnings = [f"partition {value} is quarantined: {reason}. {advice}" for value, reason in self.found.items()]
         if self.lasting:
-            warnings.append(f"partition {self.lasting[-1]} continues a lasting change, which is learned.")
+            last = max(self.lasting, key=self._listing.to_sort_key)
+            warnings.append(f"partition {last} continues a lasting change, which is learned.")
         if held := self.held:
             warnings.append(
                 f"a rollback keeps out the rows of {format_partition_values(held)}. Release them with `sparkdl "
@@ -237,6 +245,16 @@ class Quarantine:
             raise ConfigError(str(e)) from None
 
 
-def _classify_finding(reason: str) -> str:
-    """Reduce a reason to what two partitions with the same change share: the part before a colon, without figures."""
-    return re.sub(r" -?[\d.,]+", "", reason.partition(":")[0])
+def _parse_finding(reason: str) -> tuple[str, float]:
+    """Return a stored reason's kind, which is the part before a colon without figures, and its factor or 1."""
+    found = re.search(r" are (\d[\d.,e+]*) times (\w+) than usual$", reason)
+    factor = float(found[1].replace(",", "")) ** (1 if found[2] == "larger" else -1) if found else 1.0
+    return re.sub(r" -?[\d.,]+", "", reason.partition(":")[0]), factor
+
+
+def _agree(first: str, second: str) -> bool:
+    """Return whether two reasons describe changes of the same kind and of a like size."""
+    (kind, factor), (other_kind, other_factor) = _parse_finding(first), _parse_finding(second)
+    return kind == other_kind and (
+        1 in (factor, other_factor) or 1 / LIKE_FACTOR <= factor / other_factor <= LIKE_FACTOR
+    )

@@ -15,6 +15,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.data import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.lake.validation._columns import (
+    FEW_ROWS,
     MIN_ROWS,
     MOST,
     describe_factor,
@@ -31,6 +32,8 @@ KEPT_CORRELATION = 0.25  # a partition with more than this share of the usual co
 EMERGING_FACTOR = 3.0  # by which the share of a class has grown, so that the model may not have learned it yet
 DAILY_VARIATION = 0.1  # of the correlation between sound partitions, beyond its sampling error
 LABEL_FACTOR = 1.6  # by which the scale of the labels must differ from that of the most similar partition
+GROSS_FACTOR = 10.0  # the same for a partition of under MIN_ROWS rows
+NEGATION = "its labels have the opposite sign"
 CONTRADICTION = "its labels do not match the predictions"
 MIN_PARTITIONS = 5  # for a comparison of new partitions with each other
 
@@ -74,9 +77,9 @@ class SurpriseFinder:
         usual = [self._summarize(rows) for rows in learned if len(rows) >= MIN_ROWS]
         unseen = [scored for rows in held_out if self.model and (scored := _score(self.model, rows))]
         is_first = not usual
+        reasons = dict(self._iter_gross_errors(new, learned))
         if is_first and len(samples) < MIN_PARTITIONS:
-            return {}
-        reasons = {}
+            return reasons
         for value, sample in samples.items():
             others = [other for other in samples.values() if other is not sample] if is_first else usual
             if reason := next(self._iter_reasons(sample, others, unseen), None):
@@ -84,6 +87,23 @@ class SurpriseFinder:
             else:  # a gradual change is measured from the partition before
                 usual.append(sample)
         return reasons
+
+    def _iter_gross_errors(self, new: Mapping[str, pa.Table], learned: Sequence[pa.Table]) -> Iterator[tuple[str, str]]:
+        """Yield each partition that is too small for the other tests and has grossly wrong labels, with the reason."""
+        for name in (name for name in self.spec.label_columns if name in self.kinds.numbers):
+            tables = (*new.values(), *learned)
+            labels = [read_present_values(rows[name], self.spec.missing, True).to_numpy() for rows in tables]
+            usual = labels[len(new) :]
+            for (value, rows), own in zip(new.items(), labels, strict=False):
+                others = [y for y in (usual if learned else labels) if y is not own and np.count_nonzero(y) >= FEW_ROWS]
+                is_tested = len(rows) < MIN_ROWS and len(others) >= MIN_PARTITIONS - 1
+                pairs = [(y, None) for y in others]
+                if is_tested and (factor := measure_rescaling((own, None), pairs, GROSS_FACTOR, FEW_ROWS)):
+                    yield value, f"its labels {describe_factor(factor)}"
+                elif is_tested and is_negated(own, others, FEW_ROWS):
+                    yield value, NEGATION
+                elif len(rows) < MIN_ROWS:
+                    usual.append(own)
 
     def _summarize(self, rows: pa.Table) -> _Sample:
         columns = {}
@@ -127,8 +147,8 @@ class SurpriseFinder:
                 yield f"its labels {describe_factor(factor)}"
             elif not new.scored and (text := describe_odd_numbers(values, others)):
                 yield f"its labels {text}"
-            elif not new.scored and is_negated(values, others):
-                yield "its labels have the opposite sign"
+            elif is_negated(values, others) and not (new.scored and new.scored.predictions.sum() * values.sum() > 0):
+                yield NEGATION
 
 
 def _describe_lost_correlation(new: _Scored, learned: Sequence[_Scored], unseen: Sequence[_Scored]) -> str | None:

@@ -10,7 +10,9 @@ import pytest
 
 from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.addition import _publish
 from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.lake.run.runner import RetrainRun
 from sparkdl.lake.validation._labels import PartitionLabels, find_ruined_labels
 from sparkdl.lake.validation.distribution import CategoryCounts
 from sparkdl.lake.validation.quarantine import Quarantine
@@ -83,7 +85,7 @@ def test_three_odd_days_that_disagree_are_no_lasting_change():
     quarantine = Quarantine(DataQualityChecksConfig(), listing)
     reasons = {"1": "its labels are 5 times larger than usual", "2": "its labels are 9.5 times smaller than usual"}
     quarantine.add_surprises(reasons | {"3": "its labels are 4.8 times larger than usual"})
-    assert (quarantine.skipped, quarantine.lasting) == ({"1", "2", "3"}, [])
+    assert (quarantine.skipped, quarantine.lasting) == ({"1", "2", "3"}, {})
 
 
 @pytest.mark.long
@@ -182,3 +184,50 @@ def test_random_classes_are_quarantined_although_a_rare_one_has_grown(tmp_path, 
     nights = Nights(tmp_path, tables, data={"task": "classification"}, training={"epochs": 5})
     nights.run(8)
     assert nights.run(9).decision == "quarantined"
+
+
+def scaled(factor):
+    return f"its labels are {factor:,} times larger than usual"
+
+
+def hold(reasons, changing=()):
+    listing = Manifest("files", "int", tuple(Partition(str(day), "") for day in range(9)))
+    quarantine = Quarantine(DataQualityChecksConfig(), listing, changing=changing)
+    quarantine.add_surprises({str(day): reason for day, reason in reasons.items()})
+    return sorted(map(int, quarantine.skipped))
+
+
+@pytest.mark.parametrize(
+    ("factors", "held"),
+    [
+        ({1: 2, 2: 2.1, 3: 1000}, [1, 2, 3]),
+        ({1: 2, 4: 2.1, 7: 1000}, [1, 4, 7]),
+        ({1: 2, 2: 2.1, 3: 1000, 4: 1.9}, [3]),
+        ({1: 900, 2: 1100, 3: 1000}, []),
+        ({1: 2, 2: 4, 3: 8}, []),
+    ],
+)
+def test_findings_agree_only_at_a_like_size(factors, held):
+    assert hold({day: scaled(factor) for day, factor in factors.items()}) == held
+
+
+@pytest.mark.parametrize("stored", [dict, list])
+@pytest.mark.parametrize("reason", [scaled(230), scaled(5), "its labels have the opposite sign"])
+def test_a_bad_day_after_a_lasting_change_is_held(stored, reason):
+    assert hold({5: scaled(2.3), 6: reason}, stored(dict.fromkeys("12345", scaled(2.3)))) == [6]
+
+
+def test_a_lasting_loss_of_correlation_continues():
+    reason = "its labels do not match the predictions: they correlate by {}, instead of 0.80"
+    assert hold({4: reason.format(-0.2)}, dict.fromkeys("123", reason.format(0.1))) == []
+
+
+def test_adding_a_model_quarantines_an_odd_partition(tmp_path):
+    notebook = Nights(tmp_path / "notebook", {1: line(1)}, **LINEAR)
+    notebook.run(1)
+    tables = {day: spoil(day, lambda y: 5 * y) if day == 4 else line(day) for day in range(1, 8)}
+    nights = Nights(tmp_path, tables, **LINEAR)
+    run = RetrainRun(nights.configure(), nights.registry, nights.lake, "6", False, True)
+    with nights.registry.lock():
+        added = run.promote_and_record(_publish(run, notebook.production, "digest"))
+    assert list_quarantined(added) == list_quarantined(nights.run(7)) == ["4"]

@@ -6,6 +6,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+import sparkdl
 from sparkdl.data import DataSpec
 from sparkdl.lake.validation.statistics import ColumnNamesByType
 from sparkdl.lake.validation.surprises import SurpriseFinder, _has_swapped_classes, _Scored
@@ -78,3 +79,27 @@ def test_swapped_classes_show_in_20_rows_of_a_weak_model(is_swapped):
     targets = np.isin(np.arange(20), [5, 12, 16, 19])[:, None] * 1.0
     new = _Scored(predictions, 1 - targets if is_swapped else targets)
     assert _has_swapped_classes(new, [_Scored(predictions, targets)]) == is_swapped
+
+
+@pytest.mark.parametrize("learned", [0, 8], ids=["first run", "update"])
+@pytest.mark.parametrize("rows", [3, 9])
+@pytest.mark.parametrize(("factor", "expected"), [(100, ["8"]), (0.01, ["8"]), (-1, ["8"]), (3, [])])
+def test_a_few_rows_show_gross_errors(factor, expected, rows, learned):
+    columns = [(5 + z) * (factor if day == 8 else 1) for day, z in enumerate(draw(40, rows))]
+    assert list(find(columns, learned, "y")) == expected
+
+
+@pytest.mark.parametrize(("predicted", "expected"), [(1, ["8"]), (-1, [])])
+def test_negated_labels_are_found_unless_the_model_predicts_them(predicted, expected):
+    noise = draw(18, 20)
+    tables = [pa.table({"x": 5 + noise[day] / 10, "y": 5 + noise[9 + day]}) for day in range(8)]
+    tables.append(pa.table({"x": predicted * (5 + noise[8] / 10), "y": -5 - noise[17]}))
+    layers = [{"kind": "dense", "units": 1}]
+    x = np.linspace(-6, 6, 200)
+    model = sparkdl.fit(pa.table({"x": x, "y": x}), {"layers": layers}, label="y", optimizer={"lr": 0.1})
+    finder = SurpriseFinder(model.data.spec, ColumnNamesByType(("y",), (), ()), {}, model)
+    assert list(finder.find({"8": tables[8]}, tables[:8], [])) == expected
+
+
+def test_a_learned_change_of_sign_is_no_surprise():
+    assert find([(5 + z) * (-1 if day > 58 else 1) for day, z in enumerate(draw(63, 20))], 62, "y") == {}
