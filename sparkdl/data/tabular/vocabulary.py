@@ -227,10 +227,10 @@ class Vocabulary:
     def accepts_integers(self) -> bool:
         """Whether integer input can be matched to this string vocabulary.
 
-        The vocabulary must contain numeric strings, all in canonical form, such as "7" but not "07".
+        The vocabulary must contain numeric strings, all in canonical form, such as "7" but not "07", or be empty.
         """
         numbers = self.values.filter(pc.match_substring_regex(self.values, NUMBER))
-        return bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
+        return not len(self.values) or bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
 
     @cached_property
     def _scale(self) -> int | None:

@@ -251,7 +251,7 @@ def test_missing_matplotlib_still_prints_the_table(
         ),
         ([CONF, "--set", "simulate.cv=-1"], 2, f"error: {CONF}: simulate.cv must be a number >= 0; got -1.\n"),
         ([CONF, "--set", "simulate.link_file=no.json"], 2, "no.json: cannot be read: No such file or directory.\n"),
-        ([CONF, *FIXED_COMPUTE, "--plot", "/nowhere/x.png"], 1, "The plot cannot be written"),
+        ([CONF, *FIXED_COMPUTE, "--plot", f"{CONF}/x.png"], 1, "The plot cannot be written"),
         (
             [CONF, *FIXED_COMPUTE, "--set", "strategy.algorithm=hierarchical", "--set", "simulate.steps=0"],
             2,

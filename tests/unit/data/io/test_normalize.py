@@ -54,8 +54,8 @@ CASES = {
 }
 
 
-def fit_info(values, kind):
-    spec = DataSpec("c", "y", columns={} if kind is None else {"c": kind})
+def fit_info(values, kind, min_count=1):
+    spec = DataSpec("c", "y", columns={} if kind is None else {"c": kind}, min_category_count=min_count)
     with materialize_shards(pa.table({"c": values, "y": [0, 1]}), spec, workers=1) as (_, shards):
         return shards.info
 
@@ -83,6 +83,11 @@ def test_equal_values_encode_equally_in_scoring_and_evaluation(name):
             assert shards.info.checksum == info.checksum
     for missing in (np.nan, None, pd.NA):
         assert encode(info, pd.DataFrame({"c": [missing]})) == expected[1:]
+
+
+def test_a_column_whose_strings_were_all_too_rare_accepts_integers():
+    info = fit_info(["7", "8"], Category(), min_count=3)
+    assert encode(info, [7]) == encode(info, ["7"])
 
 
 def test_numeric_model_accepts_numbers_as_strings():
