@@ -25,7 +25,7 @@ from sparkdl.nn import Layer, Loss
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
 from sparkdl.tasks.groups import Frame, concat_marked, is_spark, open_groups
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.lifecycle import InputDescription, Network, ScoringModel, TaskLifecycle
+from sparkdl.tasks.lifecycle import InputDescription, Network, PredictionKeys, ScoringModel, TaskLifecycle
 from sparkdl.tasks.network_task import NetworkTask, split_baseline
 from sparkdl.train import Metric
 
@@ -350,6 +350,9 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
 
     def name_output_partition(self, partition: str) -> str:
         return "as_of" if partition.lower() in map(str.lower, self.result_keys) else partition
+
+    def describe_prediction_keys(self, row_keys: Sequence[str]) -> PredictionKeys:
+        return PredictionKeys(self.source.keys, spans_partitions=True)
 
     def describe_goal(self) -> str:
         return f"{self.spec_type.__name__} with {self.source.goal}"

@@ -33,6 +33,13 @@ class TrainingRows(NamedTuple):
     rows: Any
 
 
+class PredictionKeys(NamedTuple):
+    """The columns by which a stored prediction is found in a lake, and whether its rows span all partitions."""
+
+    columns: Sequence[str]
+    spans_partitions: bool = False
+
+
 class Network(NamedTuple):
     """A trained network: the model with its loss, and the flat parameter vector."""
 
@@ -380,6 +387,10 @@ class TaskLifecycle:
     def name_output_partition(self, partition: str) -> str:
         """Name the column that partitions the predictions for a lake with this partition column."""
         return partition
+
+    def describe_prediction_keys(self, row_keys: Sequence[str]) -> PredictionKeys:
+        """Return what identifies the subject of a prediction, given the columns that identify a lake's row."""
+        return PredictionKeys(row_keys)
 
     def describe_view(self, data: DataInfo) -> object:
         """Return the settings that determine which region of an input is predicted, such as an image's crop, or None.

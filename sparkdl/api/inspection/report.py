@@ -20,6 +20,7 @@ from sparkdl.api.inspection.importance import _measure_importance
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.storage.outputs import write_file
 from sparkdl.tasks.lifecycle import TrainingRows
@@ -91,7 +92,7 @@ def build_report(
         rows = data.rows if isinstance(data, TrainingRows) else data
         answered = record | {"answers": describe_answers(scorer, sample_rows(scorer, rows, most=CANDIDATES))}
         return ModelReport((answered,))
-    if data is not None and not isinstance(data, TrainingRows):
+    if can_analyze_errors(scorer.data.spec, data):
         data = sample_rows(scorer, data)
         record["evaluation"] = analyze_errors(scorer, data) | {"importance": _compute_feature_importance(scorer, data)}
     if data is not None and (name := find_shown_column(scorer.data)):
@@ -101,6 +102,11 @@ def build_report(
         except SparkdlError as e:
             log.warning("the report shows no inputs: %s", e)
     return ModelReport((record,))
+
+
+def can_analyze_errors(spec: DataSpec, data: Any) -> bool:
+    """Return whether a report on `data` has aggregates such as a confusion matrix, besides single rows."""
+    return data is not None and not isinstance(data, TrainingRows) and not spec.has_answers
 
 
 def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl.api.inspection.report import ModelReport
+from sparkdl.api.inspection.report import ModelReport, can_analyze_errors
 from sparkdl.api.model import TrainedModel
-from sparkdl.tasks.lifecycle import TrainingRows
 
 # The entries of an evaluation that sum over rows. A custom task may add others, which could hold anything.
 AGGREGATES = (
@@ -17,8 +16,7 @@ AGGREGATES = (
 
 def build_shareable_report(model: TrainedModel, data: Any) -> ModelReport:
     """Build a report without examples, single predictions or logged warnings, which may quote values."""
-    has_aggregates = not isinstance(data, TrainingRows) and not model.data.spec.has_answers
-    (fit,) = model.report(data if has_aggregates else None).fits
+    (fit,) = model.report(data if can_analyze_errors(model.data.spec, data) else None).fits
     record = {key: value for key, value in fit.items() if key != "examples"} | {"messages": []}
     if evaluation := record.get("evaluation"):
         record["evaluation"] = {key: value for key, value in evaluation.items() if key in AGGREGATES}

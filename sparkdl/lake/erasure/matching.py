@@ -25,7 +25,6 @@ from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources.base import LakeSource, guard_reads
 from sparkdl.tasks.groups import collect
-from sparkdl.tasks.history import HistoryTask
 
 PLAIN_TYPES = ("string", "boolean", "tinyint", "smallint", "int", "bigint", "float", "double")
 
@@ -44,9 +43,8 @@ class RowMatcher:
         self.listing = listing
         self._masks = parse_masks(texts)
         self.texts = {text for _, text in self._masks}
-        self._has_histories = isinstance(task, HistoryTask)
         own_keys = (config.monitor and config.monitor.key) or spec.key
-        self.keys = task.source.keys if isinstance(task, HistoryTask) else own_keys
+        self.keys, self._has_histories = task.describe_prediction_keys(own_keys)
         self._features = () if self._has_histories else spec.features
         self._outputs = {VERSION, task.result_column, "probability", *spec.label_columns} - {*self.keys}
         self._is_in_lake = cache(self._search_lake)

@@ -49,7 +49,6 @@ from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.nn import MAE
 from sparkdl.tasks.groups import collect
-from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.lifecycle import Outcome
 from sparkdl.tasks.registry import get_task
@@ -146,7 +145,8 @@ class MonitorRun:
         self._window = config.monitor.label_window or 0
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
         self._labeled = [value for value in labeled if value not in self._skipped]
-        self._logged_days = scored.list_logged_days() if self._keys and not isinstance(task, HistoryTask) else set()
+        has_row_keys = self._keys and not task.describe_prediction_keys(self._keys).spans_partitions
+        self._logged_days = scored.list_logged_days() if has_row_keys else set()
 
     def update(self, state: MonitorState | None) -> tuple[MonitorState, list[str]]:
         """Measure the partitions that are new or have changed. Return the new state and those partitions."""

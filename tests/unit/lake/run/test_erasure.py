@@ -410,7 +410,9 @@ def test_corrected_labels_leave_the_target_statistics(tmp_path, policy):
         return pa.table({"x": [f"s{shop}" for shop in shops], "z": rng.normal(size=400), "y": labels})
 
     def sum_labels(is_spoiled):
-        sections = {"data": {"target_statistics": True, "valid_fraction": 0.0}, "training": {"epochs": 1}}
+        # An update drops the values that are rare in its own rows, which a recount of all rows would keep.
+        data = {"target_statistics": True, "valid_fraction": 0.0, "min_category_count": 1}
+        sections = {"data": data, "training": {"epochs": 1}}
         sections |= {"model": {"members": 1, "hidden": 4}, "window": {"policy": policy}, "evaluation": {"margin": 99}}
         nights = Nights(tmp_path / str(is_spoiled), {day: draw(day) for day in range(1, 8)}, **sections)
         nights.run(4)
