@@ -7,7 +7,7 @@ import os
 import posixpath
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
@@ -24,7 +24,7 @@ from sparkdl.storage.files import (
 )
 from sparkdl.storage.location import BOOKKEEPING, PART_FILE, Location
 from sparkdl.storage.object_store import ObjectStoreFiles
-from sparkdl.storage.staging import get_draft_url, list_stagings, recover, stage_output
+from sparkdl.storage.staging import get_draft_url, list_stagings, lock_path, recover, stage_output
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +80,8 @@ def write_file(
                 file.write(data)
             return
     files.write_bytes(path, data)
+    if isinstance(files, ObjectStoreFiles):  # an upload needs no draft
+        return
     folder, name = posixpath.split(path)
     with suppress(OSError):  # a writable folder need not be readable
         for entry in list_folder(files, folder or "."):
@@ -124,19 +126,21 @@ def publish_folder(
         checked = re.sub(r"(^|/)\.([^/]+)\.crc$", r"\1\2", name)  # a stale checksum would stop Hadoop's readers
         return (checked != name and checked in contents) or is_own(name) or name.endswith(INCOMPLETE)
 
+    if isinstance(files, ObjectStoreFiles):  # a commit would copy every object of a new folder
+        with nullcontext() if skip_lock else lock_path(files, path):
+            if _is_unused(files, path):
+                write_more(path)
+                _write_new_objects(files, path, contents)
+                return
     with stage_output(files, path, wait=True, skip_lock=skip_lock) as staging:
         exists = files.exists(path)
         remains = _list_earlier_remains(files, path)
         if not overwrite and (exists or (remains and find_complete_folder(files, path, required or contents) != path)):
             raise PathExistsError(f"{path} exists. Choose another path, or enable overwrite.")
-        if isinstance(files, ObjectStoreFiles) and not exists:  # a commit would copy every object
-            write_more(path)
-            _write_new_objects(files, path, contents)
-        else:
-            write_more(get_draft_url(staging, path))
-            for name, data in contents.items():
-                files.write_bytes(f"{staging.draft}/{name}", data)
-            staging.commit(is_replaced, last=[name.partition("/")[0] for name in list(contents)[-1:]])
+        write_more(get_draft_url(staging, path))
+        for name, data in contents.items():
+            files.write_bytes(f"{staging.draft}/{name}", data)
+        staging.commit(is_replaced, last=[name.partition("/")[0] for name in list(contents)[-1:]])
         for folder in remains:
             files.delete(folder)
 
@@ -185,6 +189,13 @@ def find_complete_folder(files: Files, path: str, names: Collection[str]) -> str
     if moved:
         recover(files, path)
     return path
+
+
+def _is_unused(files: Files, path: str) -> bool:
+    """Return whether neither a folder nor a draft or backup of it exists."""
+    folder, name = posixpath.split(path)
+    pattern = re.compile(rf"{re.escape(name)}|\.{re.escape(name)}\.(?!lock).*")
+    return not any(map(pattern.fullmatch, list_folder(files, folder)))
 
 
 def _write_new_objects(files: Files, path: str, contents: Mapping[str, bytes]) -> None:

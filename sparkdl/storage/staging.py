@@ -41,12 +41,7 @@ def stage_output(files: Files, path: str, *, wait: bool = False, skip_lock: bool
         ConfigError: If another job holds the lock, or if `path` is a whole bucket.
     """
     path = _resolve(files, path)
-    if re.fullmatch(r"\w+://[^/]+", path):
-        raise ConfigError(
-            f"Cannot replace the root of {path}: the output path must not be a whole bucket or file system. Use a "
-            f"folder inside it, such as {path}/output."
-        )
-    parent, name = posixpath.split(path)
+    parent, name = _split_output(path)
     if isinstance(files, LocalFiles) and os.path.isdir(path) and not os.access(path, os.W_OK):
         raise ConfigError(f"{path} cannot be written to. Fix its permissions or use another path.")
     is_inside = isinstance(files, HasAccess) and files.is_fixed(path) and not os.path.isfile(path)
@@ -72,6 +67,11 @@ def lock_for_commit(staging: Staging) -> Iterator[None]:
     with _lock_output(staging, PATIENCE_S):
         remove_leftovers(staging.files, staging.path, held=staging)
         yield
+
+
+def lock_path(files: Files, path: str) -> Lock:
+    """Return the lock beside an output, for a writer that needs no staging folder. It waits for other jobs."""
+    return _lock_output(_name_staging(files, path, *_split_output(path)), PATIENCE_S)
 
 
 def get_draft_url(staging: Staging, path: str) -> str:
@@ -147,6 +147,15 @@ def _resolve(files: Files, path: str) -> str:
     if isinstance(files, LocalFiles):
         return os.path.realpath(to_local_path(path))
     return str(files.qualify(path) if hasattr(files, "qualify") else path).rstrip("/")
+
+
+def _split_output(path: str) -> tuple[str, str]:
+    if re.fullmatch(r"\w+://[^/]+", path):
+        raise ConfigError(
+            f"Cannot replace the root of {path}: the output path must not be a whole bucket or file system. Use a "
+            f"folder inside it, such as {path}/output."
+        )
+    return posixpath.split(path)
 
 
 def _name_staging(files: Files, path: str, folder: str, name: str) -> Staging:

@@ -67,7 +67,7 @@ def test_updates_learn_alike_on_the_driver_and_on_spark(spark, tmp_path, monkeyp
     dotted = {"z": "z.1"}  # mapInArrow rejects such a name
     days = {number: build_day(number, 10 if number < 5 else 12).rename_columns(dotted) for number in range(1, 7)}
     config = write_lake(tmp_path, days)
-    Path(config).write_text(CONFIG.replace('"z"', '"z.1"'))
+    Path(config).write_text(CONFIG.replace('"z"', '"z.1"') + "[evaluation]\nholdout_fraction = 0.05\n")
     results = [retrain(config, f"2024-01-0{number}", spark=spark) for number in (4, 6)]
     assert [(r.decision, r.record["policy"]) for r in results] == [("promoted", "adaptive")] * 2
     registry = Registry.at(str(tmp_path / "registry"), "m")

@@ -170,7 +170,7 @@ class Quarantine:
         findings = {value: entry.reason for value, entry in self._earlier.items() if not entry.version} | {**reasons}
         texts = {positions[value]: reason for value, reason in findings.items() if value in positions}
         recurring = set[int]()
-        for last in (positions[value] for value in reasons):
+        for last in (positions[value] for value in reasons if value not in self.lasting):
             for middle in (i for i in texts if i < last):
                 if all(_agree(texts[middle], texts.get(i, "")) for i in (2 * middle - last, last)):
                     recurring |= {2 * middle - last, middle, last}

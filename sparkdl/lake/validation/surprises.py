@@ -34,6 +34,7 @@ DAILY_VARIATION = 0.1  # of the correlation between sound partitions, beyond its
 LABEL_FACTOR = 1.6  # by which the scale of the labels must differ from that of the most similar partition
 GROSS_FACTOR = 10.0  # the same for a partition of under MIN_ROWS rows
 NEGATION = "its labels have the opposite sign"
+CLEAR_FACTOR = 2.5  # a change of scale that a model's errors do not explain
 CONTRADICTION = "its labels do not match the predictions"
 MIN_PARTITIONS = 5  # for a comparison of new partitions with each other
 
@@ -141,6 +142,12 @@ class SurpriseFinder:
             if new.scored and reference:
                 pairs = [(each.targets, each.predictions) for each in (new.scored, *reference)]
                 factor = measure_rescaling(pairs[0], pairs[1:], LABEL_FACTOR)
+                # Predictions shrink for unseen categories, so a small factor must show in the labels themselves.
+                is_small = factor and 1 / CLEAR_FACTOR < factor < CLEAR_FACTOR
+                if is_small and not measure_rescaling(
+                    (values, None), [(np.concatenate(others), None)], LABEL_FACTOR**0.5
+                ):
+                    factor = None
             else:
                 factor = measure_rescaling((values, None), [(y, None) for y in others], LABEL_FACTOR)
             if factor:
