@@ -141,9 +141,9 @@ class Staging:
         """
         list_folder(self.files, self.folder)  # a forbidden folder would seem to have no intent
         added = self._read_record(ADDED)
-        if added and all(self._get_size(name) == size for name, size in added["sizes"].items()):
-            for folder in _list_ancestors(added["sizes"]):
-                self.files.delete(_join(self.path, folder, INCOMPLETE))
+        sizes = added.get("sizes", {})
+        is_copying = any(self.files.exists(_join(self.path, folder, INCOMPLETE)) for folder in _list_ancestors(sizes))
+        if added and not is_copying and all(self._get_size(name) == size for name, size in sizes.items()):
             self._end()
         else:
             self._undo(is_late=True)
@@ -258,13 +258,15 @@ class Staging:
         if not _is_file(self.files, target) and not any(list_paths(self.files, target)):
             self.files.delete(target)  # it is missing or empty
             self._move([name], self.backup, self.path)
+            self._unmark(target)
         elif (is_file := _is_file(self.files, saved)) != _is_file(self.files, target):
             raise self._build_restore_error(name)
         elif not is_file:
             copy_access(self.files, saved, target)
+            self.files.create(f"{saved}/{INCOMPLETE}", b"")  # readers must not use it while it is emptied
             for entry in set(list_folder(self.files, saved)) - {INCOMPLETE}:
                 self._restore(_join(name, entry), is_late)
-            self.files.delete(f"{target}/{INCOMPLETE}")
+            self._unmark(target)
         elif self._is_prefix(saved, target):  # a rename that copies was stopped
             return
         elif self._is_prefix(target, saved):
@@ -272,6 +274,10 @@ class Staging:
             self.files.rename(saved, target)
         elif is_late:  # the writer may have taken the name only because it was free
             raise self._build_restore_error(name)
+
+    def _unmark(self, path: str) -> None:
+        if self.files.exists(f"{path}/{INCOMPLETE}"):
+            self.files.delete(f"{path}/{INCOMPLETE}")
 
     def _build_restore_error(self, name: str) -> ConflictError:
         return ConflictError(

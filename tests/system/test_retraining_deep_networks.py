@@ -96,7 +96,8 @@ def test_the_checks_and_the_monitor_see_darker_images(spark, tmp_path):
         write(tmp_path / "lake", day, rows)
         if day > 6:
             write(tmp_path / "scored", day, rows | {"probability": [[0.5, 0.5]] * 60, "model_version": ["000001"] * 60})
-    config = configure(tmp_path, CNN, monitor={"path": "scored"})
+    # After one epoch, the network is worse than a constant.
+    config = configure(tmp_path, CNN, monitor={"path": "scored"}, evaluation={"margin": 1.0})
     retrain(config, "6", spark=spark)
     found = {day: {alert.column for alert in monitor(config, day, spark=spark).alerts} for day in ("7", "8")}
     assert found == {"7": set(), "8": {"x (brightness)", "x (contrast)"}}
