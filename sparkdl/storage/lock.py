@@ -101,7 +101,7 @@ class Lock:
         """Try to create the lock file, and return whether that succeeded."""
         try:
             return self.files.create(self.path, json.dumps(self.owner).encode())
-        except (PermissionError, NotADirectoryError) as e:
+        except (PermissionError, NotADirectoryError, FileExistsError) as e:  # the last two if a parent is a file
             raise ConfigError(f"{self.what} cannot be written to: {e}. Fix its permissions or use another path.") from e
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
