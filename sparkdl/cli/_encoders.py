@@ -7,7 +7,6 @@ import logging
 import os
 from pathlib import Path
 
-from sparkdl._compat import upgrade_keys
 from sparkdl.api.autoconfig.kinds import DEFAULT_ENCODER
 from sparkdl.cli._image_columns import reads_image_folder
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
@@ -17,6 +16,7 @@ from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.loading import load_from_source, read_architecture
 from sparkdl.pretrained.shipped import ShippedModel, write_archive
 from sparkdl.pretrained.source import HUB_NAME, ModelSource
+from sparkdl.storage.upgrade import upgrade_keys
 
 log = logging.getLogger(__name__)
 

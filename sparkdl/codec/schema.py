@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
-from sparkdl._compat import upgrade_keys
 from sparkdl._text import match_name
 from sparkdl.codec.annotations import (
     LISTS,
@@ -35,6 +34,7 @@ from sparkdl.defaults.omissions import copy_mark, is_omitted, list_omitted
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import PATH, Interval
 from sparkdl.lazy import LazyRegistry
+from sparkdl.storage.upgrade import upgrade_keys
 
 T = TypeVar("T")
 

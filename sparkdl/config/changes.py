@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass, replace
 from typing import Any
 
-from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ConfigLocation, NotSerializableError
 from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_keys_defining_network
 from sparkdl.config.sections import TrainingConfig
@@ -14,6 +13,7 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
+from sparkdl.storage.upgrade import translate_deprecated_key
 from sparkdl.strategies import Strategy
 from sparkdl.train import Metric
 

@@ -12,7 +12,6 @@ from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
-from sparkdl._compat import check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl.codec import (
     ConfigLocation,
     OverriddenConfigSection,
@@ -30,6 +29,7 @@ from sparkdl.data.spec import REPLACEABLE_TASKS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH, PretrainedName
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
+from sparkdl.storage.upgrade import check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
 from sparkdl.train import Training
 from sparkdl.versions import tomllib

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ConfigLocation
 from sparkdl.samplers import DISTRIBUTIONS, Distribution, OneOf, Space
+from sparkdl.storage.upgrade import translate_deprecated_key
 
 RULE = "a list of values, or a range such as { log = [0.001, 0.1] }"
 

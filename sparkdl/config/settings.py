@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ClassRegistry, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config._omitted import OMITTED, flatten_omissions
@@ -23,6 +22,7 @@ from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
+from sparkdl.storage.upgrade import translate_deprecated_key
 from sparkdl.train import Training
 
 Settings = dict[str, Any]

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from sparkdl._compat import upgrade_keys
 from sparkdl.codec import ConfigLocation, list_config_keys
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.load import to_dict
@@ -15,6 +14,7 @@ from sparkdl.config.sections import Config
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.storage.upgrade import upgrade_keys
 
 
 def to_stored_form(config: Config) -> dict[str, Any]:

@@ -12,9 +12,9 @@ from typing import Any
 
 import jinja2
 
-from sparkdl._compat import check_format_version
 from sparkdl.dashboard.collector import FORMAT_VERSION
 from sparkdl.errors import InvalidValueError
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.train.titles import ACRONYMS, LOSS_NOTE, TITLES
 
 SCRIPTS = ("dom.js", "chart.js", "panels.js", "workers.js", "network.js", "evaluation.js", "compare.js", "main.js")

@@ -17,7 +17,6 @@ from typing import Any, Generic, TypeVar
 from pyspark.ml.param import Params
 from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, MLWriter
 
-from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import ConfigError, ModelFormatError
@@ -27,6 +26,7 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.location import Location
 from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.train import Metric
 
 log = logging.getLogger(__name__)

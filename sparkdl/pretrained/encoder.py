@@ -17,7 +17,6 @@ import numpy as np
 from safetensors.numpy import save
 
 from sparkdl import nn
-from sparkdl._compat import check_format_version
 from sparkdl._counting import RowCounter, add_rows, show_count
 from sparkdl._hints import ENCODER_ATTRIBUTES, ENCODING_KEYWORDS, explain_unsupported_keywords
 from sparkdl._text import build_attribute_error
@@ -53,6 +52,7 @@ from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.session import open_session_filesystem
 from sparkdl.storage.staging import recover
 from sparkdl.storage.tensors import select_and_strip_prefix
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

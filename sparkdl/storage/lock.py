@@ -17,9 +17,9 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, NamedTuple
 
-from sparkdl._compat import check_format_version
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, list_folder
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

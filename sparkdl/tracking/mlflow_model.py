@@ -14,11 +14,11 @@ from importlib import metadata, resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.credentials import redact_text
 from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.errors import ConfigError, require_package
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.tasks.registry import get_task
 from sparkdl.tracking._bundling import copy_imported_modules, copy_package
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel, build_signature, enable_csv_requests, enable_vector_arguments

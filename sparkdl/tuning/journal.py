@@ -13,7 +13,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from sparkdl._compat import check_format_version, translate_deprecated_key
 from sparkdl.config.settings import describe_hyperparameter_changes
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
@@ -21,6 +20,7 @@ from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+from sparkdl.storage.upgrade import check_format_version, translate_deprecated_key
 from sparkdl.tuning._limits import UNITS
 from sparkdl.tuning.trial_job import StateFiles
 

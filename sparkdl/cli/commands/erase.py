@@ -9,12 +9,12 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from sparkdl._compat import translate_deprecated_key
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
 from sparkdl.errors import ConfigError
 from sparkdl.lake import Erasure, erase
 from sparkdl.lake.erasure.api import IncompleteErasureError, require_complete
+from sparkdl.storage.upgrade import translate_deprecated_key
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:

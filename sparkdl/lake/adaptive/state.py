@@ -13,7 +13,6 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.refit import LastRefit
@@ -22,6 +21,7 @@ from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import Files
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ import hashlib
 import posixpath
 from collections.abc import Collection
 
-from sparkdl._compat import check_format_version
 from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories, parse_masks
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+from sparkdl.storage.upgrade import check_format_version
 
 FORMAT_VERSION = 1
 QUERIES = "quoting_queries.json"  # a later erasure no longer knows the values that these queries name

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
-from sparkdl._compat import upgrade_keys
 from sparkdl._text import format_suggestion
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, from_dict, to_dict
@@ -15,6 +14,7 @@ from sparkdl.config.choices import allow_model_function_import
 from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry.version import Version
+from sparkdl.storage.upgrade import upgrade_keys
 from sparkdl.tasks.registry import HISTORY_TASKS
 
 OMITTED = "omitted"  # the section of `to_dict` that lists the keys which the user left unset

@@ -13,11 +13,11 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
-from sparkdl._compat import check_format_version
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import read_checksummed_json
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise, takewhile
 from typing import Any, Literal, NamedTuple
 
-from sparkdl._compat import check_format_version
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.splits import Split, group_splits, infer_split, parse_splits
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
+from sparkdl.storage.upgrade import check_format_version
 
 FORMAT_VERSION = 3  # 2 added fingerprints, and 3 added sketches and `is_outdated`
 MAX_LISTED = 5  # longer lists of partitions are abbreviated in messages

@@ -16,7 +16,6 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
-from sparkdl._compat import check_format_version
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry._withdrawal import withdraw_later_versions
@@ -24,6 +23,7 @@ from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, Promotion,
 from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

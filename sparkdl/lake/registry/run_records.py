@@ -14,12 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
-from sparkdl._compat import check_format_version
 from sparkdl.credentials import redact_text
 from sparkdl.lake.partitions.window import NO_NEW_DATA
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json, stringify_non_finite
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.nn import Layout
 from sparkdl.nn.layout import view_segment
 from sparkdl.storage.files import Files
 from sparkdl.storage.tensors import from_safetensors, read_metadata, select_and_strip_prefix, to_safetensors
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.train import Callback, FitSpec, TrainState
 from sparkdl.train.weight_average import without_average
 

@@ -15,7 +15,6 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl._compat import check_format_version
 from sparkdl.data import DataSpec, Image, Kind, Number, Text
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
@@ -32,6 +31,7 @@ from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram
 from sparkdl.lake.validation.summaries import Content, name_categorical_summaries, name_summaries, summarize_column
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import get_default_parallelism
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.versions import try_cast
 
 FORMAT_VERSION = 1

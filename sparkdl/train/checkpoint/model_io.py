@@ -21,7 +21,6 @@ from typing import Any
 import numpy as np
 
 import sparkdl
-from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError, TrainingError
 from sparkdl.inputs import Inputs
@@ -35,6 +34,7 @@ from sparkdl.storage.location import MODEL_FILES
 from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.train.checkpoint.warm_start import (
     ENCODERS,
     FORMAT_VERSION,

@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, reraise_as
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.outputs import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import from_safetensors, verify_checksum
+from sparkdl.storage.upgrade import check_format_version
 from sparkdl.train.checkpoint.incremental import apply_checkpoint_delta
 from sparkdl.train.checkpoint.warm_start import keep_release_reading
 

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
@@ -20,6 +19,7 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.outputs import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, read_metadata, verify_checksum
+from sparkdl.storage.upgrade import check_format_version
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ import re
 
 import pytest
 
-from sparkdl._compat import translate_deprecated_key
 from sparkdl.cli.commands import COMMANDS
+from sparkdl.storage.upgrade import translate_deprecated_key
 from tests.support import api_snapshot
 from tests.support.releases import API_SNAPSHOTS, GOLDEN
 

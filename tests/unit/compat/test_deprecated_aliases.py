@@ -20,10 +20,11 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim
-from sparkdl._compat import aliases, check_format_version, translate_deprecated_key, upgrade_keys
+from sparkdl._compat import aliases
 from sparkdl._compat.deprecation import alias_arguments, alias_member
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.optim import Adam
+from sparkdl.storage.upgrade import check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl.strategies.traits import StrategyTraits, get_traits
 from tests.support import api_snapshot, releases
 

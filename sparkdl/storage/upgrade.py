@@ -1,13 +1,60 @@
-"""Translation of deprecated configuration keys."""
+"""The migration of stored files, and the only code that knows what earlier releases wrote.
+
+docs/upgrading.md lists the formats.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from sparkdl._compat.aliases import RENAMED_KEYS
-from sparkdl._compat.deprecation import warn_deprecated
-from sparkdl.errors import ConfigError
+from sparkdl._compat import warn_deprecated
+from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
+
+# The dotted configuration key in a stored file, and today's name within the same section.
+RENAMED_KEYS = {
+    "evaluation.certainty": "confidence",
+    "evaluation.least": "min_slice_rows",
+    "evaluation.share": "holdout_fraction",
+    "strategy.few_slots": "on_insufficient_slots",
+    "training.master": "backend",
+}
+
+
+def check_format_version(
+    record: Mapping[str, Any],
+    newest: int,
+    source: str,
+    *,
+    key: str = "format_version",
+    error: type[SparkdlError] = ModelFormatError,
+) -> int:
+    """Check that this release of sparkdl supports the format version of a saved file, such as a checkpoint.
+
+    Args:
+        record: Parsed JSON object or safetensors metadata. A record without `key` has version 1.
+        newest: Highest version that the caller can read.
+        source: Path or description of the record, for the error message.
+        key: Key under which the version is stored.
+        error: Exception type to raise.
+
+    Returns:
+        The record's format version.
+
+    Raises:
+        ModelFormatError: If the version is not a positive integer or is higher than `newest`.
+    """
+    version = record.get(key, 1)
+    if isinstance(version, str) and version.isdecimal():  # safetensors metadata holds only strings
+        version = int(version)
+    if type(version) is not int or version < 1:
+        raise error(f"{source} is corrupt: {key} must be a positive integer; got {version!r}.")
+    if version > newest:
+        raise error(
+            f"{source} has format version {version}, but this release of sparkdl reads only versions up to {newest}. "
+            "Upgrade sparkdl."
+        )
+    return version
 
 
 def translate_deprecated_key(key: str, *, warn: bool = True) -> str:
