@@ -7,9 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from pyspark.sql import SparkSession
-from typing_extensions import Never
 
-from sparkdl._compat import resolve_renamed_argument
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.choices import names_pretrained_model
@@ -34,7 +32,6 @@ def retrain(
     dry_run: bool = False,
     force: bool = False,
     from_scratch: bool = False,
-    **deprecated: Never,
 ) -> RetrainResult:
     """Update the production model with new data partitions, and promote the result if it passes evaluation.
 
@@ -96,7 +93,6 @@ def retrain(
         >>> retrain(from_dict(sections, folder=os.getcwd()), "3", spark=spark).decision
         'promoted'
     """
-    from_scratch = resolve_renamed_argument(retrain, deprecated, "from_scratch", from_scratch)
     config = load_retraining_config(config)
     assert config.lake is not None
     partition = parse_partition_argument(as_of, config.lake, "as_of")

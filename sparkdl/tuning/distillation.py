@@ -9,7 +9,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -101,7 +100,6 @@ def distill(
         Cancelled: If the Spark jobs were cancelled. Its `result` holds the student so far.
         Interrupted: On Ctrl-C. Its `result` holds the student so far.
     """
-    backend = resolve_renamed_argument(distill, settings, "backend", backend)
     _check_teacher(teacher)
     mentor = Teacher(teacher.model, teacher.params, temperature, soft)
     loss = unwrap_loss(teacher.model.loss)

@@ -20,7 +20,6 @@ from typing import Any
 from pyspark import InheritableThread
 from pyspark.sql import SparkSession
 
-from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend
@@ -159,7 +158,6 @@ def search(
         >>> len(result.records)
         2
     """
-    backend = resolve_renamed_argument(search, settings, "backend", backend)
     settings = convert_torch_optimization(net, settings | {"freeze": freeze})
     freeze = settings.pop("freeze")
     trial_settings = TrialSettings.from_fit_arguments(resolve_spec(spec), identify_base_model(net, weights), **settings)

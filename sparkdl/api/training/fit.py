@@ -10,9 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from typing_extensions import Never
-
-from sparkdl._compat import resolve_renamed_argument
 from sparkdl._hints import explain_unsupported_keywords
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
@@ -117,7 +114,6 @@ def fit(
     on_start: Callable[[FitSpec], None] | None = None,
     on_interrupt: OnInterrupt = "raise",
     effort: Effort | None = None,
-    **deprecated: Never,
 ) -> TrainedModel:
     """Train a neural network on a Spark DataFrame or an RDD, or on local data without Spark.
 
@@ -210,7 +206,6 @@ def fit(
         (('high', 'low'), (4, 2))
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
-    backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
     if isinstance(valid, float):
         raise ConfigError(f'valid must be a validation set; got {valid}. Write spec={{"valid_fraction": {valid}}}.')
     source = open_source(data)

@@ -1,5 +1,1 @@
 """Materialization of Spark DataFrames as shards on the executors."""
-
-from sparkdl._compat import build_forwarding_getattr
-
-__getattr__ = build_forwarding_getattr(__name__)

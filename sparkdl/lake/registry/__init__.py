@@ -1,5 +1,1 @@
 """The model registry and its run records."""
-
-from sparkdl._compat import build_forwarding_getattr
-
-__getattr__ = build_forwarding_getattr(__name__)

@@ -1,5 +1,1 @@
 """Reading and writing checkpoints and saved models."""
-
-from sparkdl._compat import build_forwarding_getattr
-
-__getattr__ = build_forwarding_getattr(__name__)
