@@ -2,19 +2,16 @@
 
 An object is stored as `{"kind": "conv2d", "filters": 8, ...}`, with the fields that differ from their defaults. A
 custom class is stored with its module, as `{"kind": "my_layers:Scale"}`, and must be defined before loading. Stored
-data imports no module outside `sparkdl.apps` and `sparkdl.nn`, and runs nothing but constructors.
+data imports only the modules of registered kinds, and runs nothing but constructors.
 """
 
 from __future__ import annotations
 
-import importlib
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import is_dataclass
 from typing import Any
 
-from sparkdl._compat.importer import resolve_moved_module
 from sparkdl._text import format_suggestion
 from sparkdl.codec import ClassRegistry, ConfigLocation, Schema
 from sparkdl.errors import ConfigError
@@ -22,6 +19,7 @@ from sparkdl.inputs import Input
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.losses.basic import Loss
+from sparkdl.storage.upgrade import KINDS_BY_PATH
 
 CustomClasses = Mapping[str, type] | Iterable[type]
 
@@ -170,8 +168,14 @@ PARTS = LazyRegistry[type[Any]]({"input": Input}) | _register(
     "operators.guards:Guard",
     "operators.guards:Branch",
 )
-BUILT_IN = LAYERS | LOSSES | INITIALIZERS | PARTS
-_LOSS_PARTS = LOSSES | _register("containers.operator_graph:OperatorGraph") | PARTS
+# Built-in tasks also store classes of their own, which configurations cannot name.
+_STORED_LAYERS = LAYERS | {"denoiser": "sparkdl.apps.anomalies.network:Denoiser"}
+_STORED_LOSSES = LOSSES | {
+    "denoising_loss": "sparkdl.apps.anomalies.network:DenoisingLoss",
+    "forecast_loss": "sparkdl.apps.forecasting.loss:ForecastLoss",
+}
+BUILT_IN = _STORED_LAYERS | _STORED_LOSSES | INITIALIZERS | PARTS
+_LOSS_PARTS = _STORED_LOSSES | _register("containers.operator_graph:OperatorGraph") | PARTS
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
 LEGACY_KINDS = frozenset({
@@ -225,8 +229,8 @@ def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_class_registry(LAYERS | INITIALIZERS | PARTS, None, custom, legacy)
-    schema = Schema({Layer: _build_class_registry(LAYERS, Layer, custom, legacy)}, tagged=nested)
+    nested = _build_class_registry(_STORED_LAYERS | INITIALIZERS | PARTS, None, custom, legacy)
+    schema = Schema({Layer: _build_class_registry(_STORED_LAYERS, Layer, custom, legacy)}, tagged=nested)
     layer: Layer = schema.convert(Layer, data, ConfigLocation("", "layer", python=True))
     return layer
 
@@ -246,7 +250,7 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
     nested = _build_class_registry(_LOSS_PARTS, None, custom, legacy)
-    schema = Schema({Loss: _build_class_registry(LOSSES, Loss, custom, legacy)}, tagged=nested)
+    schema = Schema({Loss: _build_class_registry(_STORED_LOSSES, Loss, custom, legacy)}, tagged=nested)
     loss: Loss = schema.convert(Loss, data, ConfigLocation("", "loss", python=True))
     return loss
 
@@ -262,12 +266,14 @@ def _build_class_registry(
     classes = {kind: built_in[kind] for kind in built_in if kind in LEGACY_KINDS} if legacy else built_in
 
     def find_custom_class(stored_name: str, location: ConfigLocation) -> type:
+        if (kind := KINDS_BY_PATH.get(stored_name, "")) in classes:
+            return classes[kind]
         module, _, qualname = stored_name.rpartition(":")
         name = qualname.rpartition(".")[2]
         for key, cls in supplied.items():
             if key in (stored_name, name, to_snake_case(name)) or (module and cls.__name__ == name):
                 return cls
-        argument = "losses" if built_in is LOSSES or built_in is _LOSS_PARTS else "layers"
+        argument = "losses" if built_in is _STORED_LOSSES or built_in is _LOSS_PARTS else "layers"
         if not module and not legacy:
             suggestion = format_suggestion(stored_name, sorted(classes), noun="kinds")
             raise ConfigError(f"{location.key}: unknown kind {stored_name!r}. {suggestion}")
@@ -294,11 +300,7 @@ def _list_candidate_classes(module: str, qualname: str) -> list[type]:
 
     The exact match comes first. Other classes with the same name follow, most recently defined first.
     """
-    module = resolve_moved_module(module)
-    if module.startswith(("sparkdl.apps.", "sparkdl.nn.")):  # no other module is imported, since that runs code
-        with suppress(ModuleNotFoundError):
-            importlib.import_module(module)
-    exact: Any = sys.modules.get(module)
+    exact: Any = sys.modules.get(module)  # importing it would run code
     for part in qualname.split("."):
         exact = getattr(exact, part, None)
     name = qualname.rpartition(".")[2]

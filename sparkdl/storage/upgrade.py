@@ -19,6 +19,15 @@ RENAMED_KEYS = {
     "strategy.few_slots": "on_insufficient_slots",
     "training.master": "backend",
 }
+# The built-in classes that files up to 0.9.0 name by module path, and their kinds.
+KINDS_BY_PATH = {
+    "sparkdl.apps.anomalies.network:Denoiser": "denoiser",
+    "sparkdl.apps.anomalies.network:DenoisingLoss": "denoising_loss",
+    "sparkdl.apps.forecasting.loss:ForecastLoss": "forecast_loss",
+    "sparkdl.tasks._denoising.network:Denoiser": "denoiser",
+    "sparkdl.tasks._denoising.network:DenoisingLoss": "denoising_loss",
+    "sparkdl.tasks._forecasting.loss:ForecastLoss": "forecast_loss",
+}
 
 
 def check_format_version(
