@@ -25,7 +25,6 @@ from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
-from sparkdl.data.spec import REPLACEABLE_TASKS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH, PretrainedName
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
@@ -163,7 +162,7 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
     name = data.get("task") if isinstance(data := table.get("data"), Mapping) else None
-    if isinstance(name, str) and (name not in TASKS or name in REPLACEABLE_TASKS):
+    if isinstance(name, str) and name not in TASKS:
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
     if "lake" in table and isinstance(data, Mapping) and data.get("valid") == "":  # the blank that `to_toml` leaves

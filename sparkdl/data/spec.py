@@ -11,7 +11,6 @@ from typing import Any, ClassVar, Literal, NamedTuple, Protocol
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.data.tabular.column_types import KINDS, Kind, Number, kind_from_json, kind_to_json, parse_column_kind
@@ -27,17 +26,14 @@ from sparkdl.defaults.versions import VERSIONS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
+from sparkdl.storage.upgrade import rename_custom_task
 
 TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
 TAGGING = "tagging"  # the task whose labels are lists, with one class per step
 GENERATION = "generation"  # the task whose labels are the answers of a language model
-# The built-in tasks that are younger than `register_task`, and those whose names a program has taken for its own tasks.
-REPLACEABLE_TASKS = (SEGMENTATION, TAGGING, GENERATION)
-REPLACED_TASKS: set[str] = set()
 MIN_STORED_ROWS = 3  # a category or a label sum of fewer rows would reveal those rows
 SCALING = ("scale", "standardize", "mean", "std")
-REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
     "valid_fraction",
     "min_category_count",
@@ -94,14 +90,6 @@ class _StoredOptions(NamedTuple):
     options: ReadingOptions
 
 
-def _drop_hints(args: list[Any], keywords: dict[str, Any]) -> None:
-    """Remove the private keywords of sparkdl 0.4.0, in place."""
-    for name in REMOVED_KEYWORDS & keywords.keys():
-        warn_deprecated(f"DataSpec({name}=...)", "a DataSpec without it")
-        del keywords[name]
-
-
-@accept_deprecated_arguments(dict.fromkeys(REMOVED_KEYWORDS), _drop_hints)
 @allow_omitting(*OMITTABLE, also_shown={"task": "task_name"}, dumps_omitted=True, set_by={"scale": "standardize"})
 @dataclass(frozen=True)
 class DataSpec:
@@ -269,10 +257,6 @@ class DataSpec:
     )
     # The value of `valid_time` after which rows validate. It is not saved.
     _cutoff: float | None = field(default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
-    # The name of a built-in task that stands for the user's task. It tells the executors, which register no task.
-    _replaced_task: str | None = field(
-        default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
-    )
     _stored: _StoredOptions | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
@@ -361,21 +345,21 @@ class DataSpec:
             inferred = "regression" if self.target == "values" else "classification"
             is_named = task == inferred and type(task) is not _InferredTaskName
             object.__setattr__(self, "task", (_NamedTaskName if is_named else _InferredTaskName)(inferred))
-        if self.replaces_task:
-            object.__setattr__(self, "_replaced_task", self.task_name)
+        is_custom = not isinstance(task, str | None) and not type(task).__module__.startswith("sparkdl.")
+        if is_custom and self.task_name in (
+            SEGMENTATION,
+            TAGGING,
+            GENERATION,
+        ):  # these names select a label kind
+            raise ConfigError(
+                f"{self.task_name!r} is the name of a built-in task. Give {type(task).__name__} another name."
+            )
 
     @property
     def task_name(self) -> str | None:
         """The name in `task`, or None for the two names that only set `target` and that a loss overrules."""
         name = self.task if isinstance(self.task, str | None) else self.task.name
         return None if name in TARGETS else name
-
-    @property
-    def replaces_task(self) -> bool:
-        """Whether `task` is a custom task that has the name of a built-in task."""
-        if not isinstance(self.task, str | None):
-            return self.task_name in REPLACEABLE_TASKS and not type(self.task).__module__.startswith("sparkdl.")
-        return self.task_name is not None and self.task_name in (self._replaced_task, *REPLACED_TASKS)
 
     @property
     def declares_classification(self) -> bool:
@@ -418,17 +402,17 @@ class DataSpec:
     @property
     def has_masks(self) -> bool:
         """Whether the label has one class per pixel."""
-        return self.task_name == SEGMENTATION and not self.replaces_task
+        return self.task_name == SEGMENTATION
 
     @property
     def has_steps(self) -> bool:
         """Whether the label is a list with one class per word or time step."""
-        return self.task_name == TAGGING and not self.replaces_task
+        return self.task_name == TAGGING
 
     @property
     def has_answers(self) -> bool:
         """Whether the label is the answer of a language model."""
-        return self.task_name == GENERATION and not self.replaces_task
+        return self.task_name == GENERATION
 
     @property
     def label_position(self) -> str:
@@ -696,15 +680,14 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     unset += {"statistics_budget_mb"}.intersection(omitted)
     for name in unset:
         del table[name]  # which keeps the model readable by releases without these keys
-    replaced = {"replaces_task": True} if spec.replaces_task else {}
     lowered = {"stores_rare_values": True} if spec.min_stored_rows < MIN_STORED_ROWS else {}
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
-    return {"spec": table, "omitted": omitted, "reading": reading, **replaced, **lowered}
+    return {"spec": table, "omitted": omitted, "reading": reading, **lowered}
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
     """Rebuild the spec of a stored `DataInfo`. Files without reading options get those of their version."""
-    table: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in data["spec"].items()}
+    table: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in rename_custom_task(data).items()}
     table["columns"] = {name: kind_from_json(kind) for name, kind in table.get("columns", {}).items()}
     table["entries"] = {name: tuple(entries) for name, entries in table.get("entries", {}).items()}
     table["numbers"] = kind_from_json(table["numbers"]) if table.get("numbers") else None
@@ -715,25 +698,7 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
         table["min_category_count"] = OverridableDefaultInt(table["min_category_count"])  # a rule has chosen it
     if "reading" in data:
         table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
-    table["_replaced_task"] = _find_replaced_task(data)
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
-
-
-def _find_replaced_task(data: Mapping[str, Any]) -> str | None:
-    """Return the task name in stored model data if it is a custom task with a built-in task's name, or else None."""
-    name: str | None = data["spec"].get("task")
-    # Segmentation came with the reading options in 0.6.0, and the other tasks with "preserves_images" in 0.7.0.
-    was_built_in = "reading" in data and (name == SEGMENTATION or "preserves_images" in data["reading"])
-    if name in REPLACEABLE_TASKS and (data.get("replaces_task") or not was_built_in):
-        return name
-    require_built_in_task(name)
-    return None
-
-
-def require_built_in_task(name: object) -> None:
-    """Raise ConfigError if a custom task has replaced the built-in task `name`, which a model or its data implies."""
-    if isinstance(name, str) and name in REPLACED_TASKS:
-        raise ConfigError(f"The model needs the built-in task {name!r}; got your task of that name. Rename your task.")
 
 
 def _to_tuple(value: Any) -> tuple[Any, ...]:

@@ -111,3 +111,14 @@ def upgrade_keys(config: Mapping[str, Any], section: str = "", *, warn: bool = T
         descend = isinstance(value, Mapping) and any(key.startswith(f"{new_key}.") for key in RENAMED_KEYS)
         upgraded[current] = upgrade_keys(value, new_key, warn=warn) if descend else value
     return upgraded
+
+
+def rename_custom_task(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy the spec of a stored `DataInfo`, and prefix "custom_" to a custom task whose name is now built in."""
+    spec = dict(data["spec"])
+    name = spec.get("task")
+    # Segmentation came with the reading options in 0.6.0, and the other tasks with "preserves_images" in 0.7.0.
+    was_built_in = "reading" in data and (name == "segmentation" or "preserves_images" in data["reading"])
+    if name in ("segmentation", "tagging", "generation") and (data.get("replaces_task") or not was_built_in):
+        spec["task"] = f"custom_{name}"
+    return spec

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sparkdl._text import format_suggestion
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.spec import REPLACEABLE_TASKS, REPLACED_TASKS
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import FunctionLoss, GraphLoss, InBatchContrastive, Loss
@@ -23,8 +21,6 @@ from sparkdl.train import Metric
 
 if TYPE_CHECKING:
     from sparkdl.tasks.history import HistoryTask
-
-log = logging.getLogger(__name__)
 
 
 class Application(NamedTuple):
@@ -77,8 +73,7 @@ def register_task(cls: _TaskType) -> _TaskType:
     """Make a task available under its name, to `DataSpec.task`, `data.task` and `sparkdl.load`.
 
     Use it as a class decorator. Executors need no registration. Registering a name again replaces the earlier task,
-    as when a notebook cell runs twice. A task named "segmentation", "tagging" or "generation" replaces the built-in
-    task in this process, with a warning.
+    as when a notebook cell runs twice.
 
     Args:
         cls: A subclass of `Task` that is constructed without arguments.
@@ -88,7 +83,7 @@ def register_task(cls: _TaskType) -> _TaskType:
 
     Raises:
         TypeError: If the class is not a complete task.
-        ConfigError: If its name is that of any other built-in task.
+        ConfigError: If its name is that of a built-in task.
     """
     if not (isinstance(cls, type) and issubclass(cls, Task)):
         raise InvalidTypeError(f"register_task takes a subclass of Task; got {cls!r}. Pass the class itself.")
@@ -102,10 +97,7 @@ def register_task(cls: _TaskType) -> _TaskType:
             f"A task must subclass Classification if and only if its loss takes class labels; {cls.__name__} has "
             f"{type(cls.default_loss).__name__}. Change its base class or its default_loss."
         )
-    if cls.name in REPLACEABLE_TASKS:
-        log.warning("%s replaces the built-in task %r. To use both, give it another name.", cls.__name__, cls.name)
-        REPLACED_TASKS.add(cls.name)
-    elif cls.name in BUILT_IN:
+    if cls.name in BUILT_IN:
         raise ConfigError(f"{cls.name!r} is the name of a built-in task. Give {cls.__name__} another name.")
     TASKS[cls.name] = cls()
     return cls
@@ -117,7 +109,7 @@ def find_named_task(spec: DataSpec) -> Task | None:
         return spec.task
     if (name := spec.task_name) is None:
         return None
-    if name not in TASKS or (spec.replaces_task and name not in REPLACED_TASKS):
+    if name not in TASKS:
         hint = format_suggestion(name, [known for known in TASKS if known != name], noun="tasks")
         raise ConfigError(
             f"data.task must name a registered task; got {name!r}. {hint} For a custom task, first import the "

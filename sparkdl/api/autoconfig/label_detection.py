@@ -35,7 +35,7 @@ from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import find_file_format
-from sparkdl.data.spec import GENERATION, REPLACED_TASKS, SEGMENTATION, TAGGING, require_built_in_task
+from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import measure_multi_hot, repeat_items
 from sparkdl.data.vision.values import is_file_struct_type
@@ -71,7 +71,6 @@ def detect_task(
     task = match_task(LabelProfile(given.modality, has_masks, tagged)) or given.task
     if task is None and _may_tag(spec, given) and _holds_multi_hot(sample[spec.label_name], spec.label_name, given):
         task = MULTILABEL.name
-    require_built_in_task(task)
     if has_masks:  # of the listed columns, only the images are read
         return given._replace(task=task, features=())
     return given._replace(task=task, tagged=tagged if task == TAGGING else None)
@@ -151,8 +150,7 @@ def _may_tag(spec: DataSpec, given: Selection) -> bool:
     """Return whether the user's settings allow the label to hold a class per word or step."""
     can_tag = given.network in (None, DEFAULT, OWN_NETWORK, *SEQUENCE_NETWORKS)
     can_tag |= names_pretrained_model(given.network)
-    # A program with its own task of that name is older than the built-in task.
-    is_open = given.task in (None, "classification") and not given.reads_label_lists and TAGGING not in REPLACED_TASKS
+    is_open = given.task in (None, "classification") and not given.reads_label_lists
     return (given.task == TAGGING or (is_open and can_tag)) and given.reads_contents and len(spec.label_columns) == 1
 
 
@@ -239,7 +237,6 @@ def resolve_label(source: Source, spec: DataSpec, loss: Any, net: Any) -> LabelC
     """
     if isinstance(loss, PerPosition):
         task = SEGMENTATION if isinstance(loss, PerPixel) else TAGGING
-        require_built_in_task(task)
         return resolve_label(source, replace(spec, task=task), loss.loss, net)
     is_foreign = is_foreign_loss(loss)
     if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
@@ -256,7 +253,6 @@ def resolve_label(source: Source, spec: DataSpec, loss: Any, net: Any) -> LabelC
             spec = replace(spec, task=SEGMENTATION)
         elif is_list(kind) and not takes_lists and _expects_steps(source, spec, kind, loss, net):
             spec = replace(spec, task=TAGGING)
-        require_built_in_task(spec.task_name)
     if not spec.label_position:
         return LabelChoice(spec, loss)
     if spec.has_masks and _may_be_module(net):  # whose import converts the loss

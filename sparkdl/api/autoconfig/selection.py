@@ -17,7 +17,6 @@ from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, TASKS
 
 OWN_NETWORK = "the network"  # stands for layers, a function or a module
-OWN_TASK = "the task"  # stands for a custom task that has the name of a built-in task
 UNLABELED_TASKS = tuple(app.name for app in APPLICATIONS if app.reads_unlabelled_rows)
 SPLIT_KEYS = ("valid_fraction", "valid_column", "valid_time")
 

@@ -15,7 +15,7 @@ from sparkdl.api.autoconfig.choice import FIT_ON_FRAME, FIT_ON_MATRIX, FIT_ON_PA
 from sparkdl.api.autoconfig.folders import open_folder, select_split
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.label_detection import request_tags
-from sparkdl.api.autoconfig.selection import OWN_NETWORK, OWN_TASK, SPLIT_KEYS, UNLABELED_TASKS, Selection
+from sparkdl.api.autoconfig.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.display import title_network
@@ -34,7 +34,7 @@ from sparkdl.data.source.array_pairs import FEATURES
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
-from sparkdl.data.spec import REPLACED_TASKS, TARGETS
+from sparkdl.data.spec import TARGETS
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.defaults.sources import STORED_MODEL, Decision
@@ -253,7 +253,7 @@ def _infer_call(
     roles = {key: value for key, value in arguments.items() if key in ROLES}
     draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
-    task = OWN_TASK if draft.replaces_task and "task" in options else arguments.get("task")
+    task = arguments.get("task")
     if task is None and (loss is not None or is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
     features = draft.features if "features" in arguments else ()
@@ -307,7 +307,7 @@ def _imply_options(data: Source, network: str | None, loss: Any, implied: Mappin
         own := choose_model_task(DataSpec((FEATURES,)), str(network), {}).task_name
     ):
         options["task"] = own
-    if label := imply_label(data, options.get("task") not in {*UNLABELED_TASKS} - REPLACED_TASKS):
+    if label := imply_label(data, options.get("task") not in UNLABELED_TASKS):
         options["label"] = label
     return options
 

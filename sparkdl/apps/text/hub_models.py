@@ -17,7 +17,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
-from sparkdl.data.spec import TAGGING, require_built_in_task
+from sparkdl.data.spec import TAGGING
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, select_pretrained
 from sparkdl.data.text.encoders import (
@@ -49,7 +49,6 @@ def load_finished_model(
     is_pair = is_pair_model(config) and config.get("problem_type") != REGRESSION
     columns: Any = features or (PAIR if is_pair else DEFAULT_FEATURES[modality])
     if modality == "chat":
-        require_built_in_task(GENERATION.name)
         spec = DataSpec(columns, label, task=GENERATION.name, target="values")
         given = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
         return _load_language_model(declare_model_columns(spec, name, given))
@@ -64,7 +63,6 @@ def load_finished_model(
         options: dict[str, Any] = {"max_length": max_length} if max_length else {}
         return _load_embedding_model(columns, KINDS_BY_MODALITY[modality](name, "full", revision, **options))
     spec = DataSpec(columns, label or "label", missing=("",), task=TAGGING if head == "words" else None)
-    require_built_in_task(spec.task_name)
     options = {"tune": "full", "revision": revision, "max_length": max_length}
     spec = load_encoders(declare_model_columns(spec, name, options), is_finished=True)
     encoder = select_pretrained(spec.columns)[spec.features[0]].get_encoder()

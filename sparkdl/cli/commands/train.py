@@ -25,7 +25,7 @@ from sparkdl._text import match_name
 from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.selection import OWN_TASK, SPLIT_KEYS, Selection
+from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.training.base_models import identify_base_model, use_stored_base
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
@@ -45,7 +45,7 @@ from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.config.load import apply_override
 from sparkdl.data.io.arrow import is_spark_image_type
 from sparkdl.data.io.image_files import LABEL
-from sparkdl.data.spec import REPLACED_TASKS, SCALING, DataSpec, add_guesses
+from sparkdl.data.spec import SCALING, DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.nn.codec import LOSSES
@@ -172,8 +172,6 @@ def _describe_overrides(
     given = given._replace(network=identify_base_model(network, model.get("weights")))
     if "function" in model or takes_values(LOSSES.get(match_name(str(table.get("loss", {}).get("name")), LOSSES))):
         given = given._replace(reads_label_lists=True)
-    if str(keys.get("task")) in REPLACED_TASKS:
-        given = given._replace(task=OWN_TASK)
     if isinstance(keys.get("features"), list) and (given.takes_images or given.network in SEQUENCE_NETWORKS):
         given = given._replace(features=keys["features"])
     if not model.get("weights"):

@@ -20,7 +20,7 @@ KINDS_BY_TASK: dict[str | None, LabelKind] = {kind.task: kind for kind in (Answe
 
 def get_label_kind(spec: DataSpec) -> LabelKind:
     """Return the `LabelKind` that handles the label of a data spec."""
-    if not spec.replaces_task and (kind := KINDS_BY_TASK.get(spec.task_name)):
+    if kind := KINDS_BY_TASK.get(spec.task_name):
         return kind
     if spec._target_maker is not None:
         return NUMBERS

@@ -13,7 +13,7 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.data.conventions.chats import HISTORY, SYSTEM_NAMES
 from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping, require_built_in_task
+from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
@@ -57,7 +57,6 @@ def choose_model_task(spec: DataSpec, name: str, options: Mapping[str, Any]) -> 
         return spec
     if (stored or read_architecture(name, options.get("revision") or "")).modality != "chat":
         return spec
-    require_built_in_task(GENERATION)
     return replace(spec, task=GENERATION)
 
 
