@@ -76,22 +76,22 @@ def convert_docstring(app: Sphinx, what: str, name: str, obj: Any, options: Any,
 
 
 def skip_member(app: Sphinx, what: str, name: str, obj: Any, skip: bool, options: Any) -> bool:
-    """Leave out internal members, deprecated ones, which have their own page, and the placeholders of named tuples."""
+    """Leave out internal members and the placeholders of named tuples."""
     is_internal = name in reference_pages.API["internal"]["members"]
-    return skip or is_internal or (inspect.getdoc(obj) or "").startswith(("Deprecated", "Alias for field"))
+    return skip or is_internal or (inspect.getdoc(obj) or "").startswith("Alias for field")
 
 
 def format_signature(
     app: Sphinx, what: str, name: str, obj: Any, options: Any, *current: Any
 ) -> tuple[str, str] | None:
-    """Format a signature as in the source, without what was added to accept deprecated keywords."""
+    """Format a signature as in the source, without the defaults that wrappers add."""
     function = obj.__init__ if inspect.isclass(obj) else getattr(obj, "__func__", obj)
     if getattr(obj, "_is_protocol", False) or (inspect.isabstract(obj) and function is object.__init__):
         return "", ""
     if not inspect.isfunction(function):
         return None
     signature = inspect.signature(inspect.unwrap(function))
-    parameters = [p for p in signature.parameters.values() if p.name not in ("self", "cls", "deprecated")]
+    parameters = [p for p in signature.parameters.values() if p.name not in ("self", "cls")]
     text = stringify_signature(signature.replace(parameters=parameters), show_return_annotation=what != "class")
     arguments, _, returned = text.replace("<factory>", "...").partition(" -> ")
     return arguments, returned

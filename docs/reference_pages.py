@@ -1,4 +1,4 @@
-"""Generates the reference pages from the code: the API, keys, flags, conflicts, deprecated names and messages."""
+"""Generates the reference pages from the code: the API, keys, flags, conflicts and messages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from typing import Any, get_type_hints
 
 from docs.flag_reference import render_flags
 from sparkdl import config, errors
-from sparkdl._compat import aliases
 from sparkdl.codec import ClassRegistry
 from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
 from sparkdl.nn.zoo import ZOO
@@ -90,25 +89,6 @@ def render_conflicts() -> Iterator[str]:
     for strategy, option, excludes, reason in CONFLICTS:
         rejected = "; ".join(excluded.label for excluded in excludes)
         yield f"| {names.get(strategy, 'all')} | {option.label if option else ''} | {rejected} | {reason} |"
-
-
-def render_deprecations() -> Iterator[str]:
-    """Generate the page that maps deprecated names to their replacements."""
-    yield "# Deprecated names\n\nThese names still work. See [Upgrading](../upgrading.md)."
-    arguments = {f"{path}({old})": new for path, row in aliases.RENAMED_ARGUMENTS.items() for old, new in row.items()}
-    for title, rows in (
-        ("Configuration keys", aliases.RENAMED_KEYS),
-        ("Functions, classes and constants", aliases.RENAMED_NAMES),
-        ("Methods and attributes", aliases.RENAMED_MEMBERS),
-        ("Arguments", arguments),
-        ("Modules", aliases.MOVED_MODULES),
-    ):
-        yield f"\n## {title}\n\n| Old | New |\n|---|---|"
-        for old, new in rows.items():
-            if title == "Modules" and "._" in old:  # only pickles name a private module
-                continue
-            is_private = new.startswith("_") or "._deprecated:" in new
-            yield f"| `{old}` | {'No replacement' if is_private else f'`{new}`'} |".replace(":", ".")
 
 
 def render_messages() -> Iterator[str]:
@@ -240,6 +220,5 @@ PAGES = {
     "extensions": render_extension_api,
     "flags": render_flags,
     "compatibility": render_conflicts,
-    "deprecated": render_deprecations,
     "messages": render_messages,
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from sparkdl import _compat, versions
+from sparkdl import versions
 from sparkdl.lazy import export_lazily
 
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
@@ -50,5 +50,3 @@ __all__ = [
     "load",
     "plan",
 ]
-
-_compat.install_aliases()

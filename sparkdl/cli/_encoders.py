@@ -16,7 +16,6 @@ from sparkdl.pretrained.decoders import ANSWERS
 from sparkdl.pretrained.loading import load_from_source, read_architecture
 from sparkdl.pretrained.shipped import ShippedModel, write_archive
 from sparkdl.pretrained.source import HUB_NAME, ModelSource
-from sparkdl.storage.upgrade import upgrade_keys
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +51,7 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
 
 def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None, bool]]:
     """List a job's pretrained models as (name, revision, is_network), without importing the configuration's code."""
-    table = upgrade_keys(parse_file(job.conf) if getattr(job, "conf", None) else {})
+    table = parse_file(job.conf) if getattr(job, "conf", None) else {}
     for text in getattr(job, "set", ()):
         apply_override(table, text, {}, "")
     columns = table["data"].get("columns") if isinstance(table.get("data"), dict) else None

@@ -34,7 +34,6 @@ from sparkdl.defaults.omissions import copy_mark, is_omitted, list_omitted
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import PATH, Interval
 from sparkdl.lazy import LazyRegistry
-from sparkdl.storage.upgrade import upgrade_keys
 
 T = TypeVar("T")
 
@@ -190,7 +189,7 @@ class Schema:
         """
         where = ConfigLocation("", name, python=True)
         where.check_nesting_depth(value)
-        return self.convert(target_type, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
+        return self.convert(target_type, value, where)
 
     def build_dataclass(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
         """Construct a dataclass from a mapping.

@@ -13,7 +13,6 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.storage.upgrade import translate_deprecated_key
 from sparkdl.strategies import Strategy
 from sparkdl.train import Metric
 
@@ -51,7 +50,7 @@ def apply_overrides(
     module = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
     kind, location = SECTIONS[section], ConfigLocation(source, section, allow_code=(module,), python=python)
     location.check_nesting_depth(keys)
-    overrides = {translate_deprecated_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
+    overrides = dict(keys)
     if "" in overrides:
         value = SCHEMA.convert(kind, overrides.pop(""), location)
     if not overrides:

@@ -12,7 +12,6 @@ from typing import Any
 
 from sparkdl.codec import ConfigLocation
 from sparkdl.samplers import DISTRIBUTIONS, Distribution, OneOf, Space
-from sparkdl.storage.upgrade import translate_deprecated_key
 
 RULE = "a list of values, or a range such as { log = [0.001, 0.1] }"
 
@@ -35,7 +34,7 @@ def _flatten_space(table: Mapping[str, Any], prefix: str, where: ConfigLocation)
         if isinstance(value, Mapping) and value and not value.keys() & DISTRIBUTIONS.keys():
             yield from _flatten_space(value, key, here)
         else:
-            yield translate_deprecated_key(key), _parse_distribution(value, here)
+            yield key, _parse_distribution(value, here)
 
 
 def _parse_distribution(value: Any, where: ConfigLocation) -> Distribution:

@@ -22,7 +22,7 @@ from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
-from sparkdl.storage.upgrade import translate_deprecated_key
+from sparkdl.storage.upgrade import upgrade_key
 from sparkdl.train import Training
 
 Settings = dict[str, Any]
@@ -49,7 +49,6 @@ IGNORED_ON_RESUME = {
             "dedicated",
             "depth",
             "factors",
-            "few_slots",
             "on_insufficient_slots",
             "group",
             "max_restarts",
@@ -110,9 +109,7 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
     """
     if not old:
         return []
-    old, new = (
-        {translate_deprecated_key(key, warn=False): value for key, value in side.items()} for side in (old, new)
-    )
+    old, new = ({upgrade_key(key): value for key, value in side.items()} for side in (old, new))
     messages: dict[str, str] = {}
     overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:

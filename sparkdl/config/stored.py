@@ -28,7 +28,7 @@ def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     Stored values change only in that credentials are masked.
     A section that cannot be parsed without the user's code is left unchanged.
     """
-    table = upgrade_keys(redact(stored), warn=False)
+    table = upgrade_keys(redact(stored))
     for name, key in list_config_keys(Config).items():
         with suppress(ConfigError):
             section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))

@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._compat import warn_deprecated
 from sparkdl._text import find_closest_choice
 from sparkdl._typing import Array, Label
 from sparkdl.data.io.normalize import normalize_string_array
@@ -109,11 +108,6 @@ class LabelMap:
     def type(self) -> type[Label]:
         """The Python type of the labels: bool, int, float or str."""
         return type(self.classes[0])
-
-    def check(self, labels: Iterable[Label]) -> None:
-        """Deprecated: raise DataError if a label is not one of the classes."""
-        warn_deprecated("LabelMap.check", "LabelMap.encode")
-        self.encode(np.array(sorted(labels)))
 
     def encode(self, raw: Array, unknown: int | None = None, rows: Array | None = None) -> Array:
         """Convert labels to class indices. 3.0 matches the class 3, but the string "3" does not.

@@ -13,14 +13,12 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field, replace
-from operator import attrgetter
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._compat import accept_deprecated_arguments, add_deprecated_property, warn_deprecated
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn._autodiff.passes import ParamTree, TracedPass, list_parameters
@@ -103,17 +101,6 @@ class CommunicationHooks:
     rows: TensorParallelOps | None = None
 
 
-_DEPRECATED_HOOKS = {"ready": "ready", "sync": "allreduce", "outer": "outer"}  # former field of Ctx -> hook
-
-
-def _move_hooks_to_exchange(args: list[Any], kwargs: dict[str, Any]) -> None:
-    for old in _DEPRECATED_HOOKS.keys() & kwargs.keys():
-        new = _DEPRECATED_HOOKS[old]
-        warn_deprecated(f"Ctx({old}=...)", f"exchange=CommunicationHooks({new}=...)")
-        kwargs["exchange"] = replace(kwargs.get("exchange") or CommunicationHooks(), **{new: kwargs.pop(old)})
-
-
-@accept_deprecated_arguments(dict.fromkeys(_DEPRECATED_HOOKS), _move_hooks_to_exchange)
 @dataclass(frozen=True)
 class Ctx:
     """Options passed to every layer's forward and backward pass, such as training mode and the random generator.
@@ -182,10 +169,6 @@ class Ctx:
         if self.clock is None:
             return _NO_SPAN
         return self.clock.span(f"{name}/{self.path}" if self.path else name)
-
-
-for _old, _new in _DEPRECATED_HOOKS.items():
-    add_deprecated_property(Ctx, _old, f"exchange.{_new}", attrgetter(f"exchange.{_new}"))
 
 
 class Layer(ABC):

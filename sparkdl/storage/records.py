@@ -64,11 +64,6 @@ def read_json(files: Files, path: str) -> Any:
     return json.loads(files.read_bytes(path))
 
 
-def write_json(files: Files, path: str, value: Any) -> None:
-    """Write a value as indented JSON, replacing any file. Outputs go through `outputs.write_file` instead."""
-    files.write_bytes(path, encode_json(value))
-
-
 def encode_json(value: Any) -> bytes:
     """Serialize a value as indented JSON, with NaN and infinities as strings."""
     return (json.dumps(stringify_non_finite(value), indent=2, allow_nan=False) + "\n").encode()

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from sparkdl._compat import warn_deprecated
-from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
+from sparkdl.errors import ModelFormatError, SparkdlError
 
 # The dotted configuration key in a stored file, and today's name within the same section.
 RENAMED_KEYS = {
@@ -66,51 +65,23 @@ def check_format_version(
     return version
 
 
-def translate_deprecated_key(key: str, *, warn: bool = True) -> str:
-    """Translate a configuration key that may be deprecated to its current name.
-
-    Args:
-        key: A dotted key, such as "training.backend".
-        warn: Whether to emit a DeprecationWarning for a renamed key. Pass False for keys from stored data.
-
-    Returns:
-        The current dotted key.
-    """
-    path: list[str] = []
-    for name in key.split("."):
-        path.append(RENAMED_KEYS.get(".".join([*path, name]), name))
-    current = ".".join(path)
-    if warn and current != key:
-        warn_deprecated(f"The configuration key {key}", current)
-    return current
+def upgrade_key(key: str) -> str:
+    """Return today's name of a stored dotted configuration key."""
+    return f"{key.partition('.')[0]}.{RENAMED_KEYS[key]}" if key in RENAMED_KEYS else key
 
 
-def upgrade_keys(config: Mapping[str, Any], section: str = "", *, warn: bool = True) -> dict[str, Any]:
-    """Copy a nested configuration, replacing deprecated keys with their current names.
-
-    Args:
-        config: A parsed configuration, or one of its sections.
-        section: Dotted name of the section, or "" for a whole configuration.
-        warn: Whether to emit a DeprecationWarning for each replaced key.
-
-    Returns:
-        A new dict with the same values under their current keys.
-
-    Raises:
-        ConfigError: If a key is set under both its old and its new name.
-    """
-    prefix = f"{section}." if section else ""
-    upgraded = {}
-    for name, value in config.items():
-        current = RENAMED_KEYS.get(f"{prefix}{name}", name)
-        old_key, new_key = f"{prefix}{name}", f"{prefix}{current}"
-        if current != name and current in config:
-            raise ConfigError(f"{old_key} is the old name of {new_key}, and both are set. Remove {old_key}.")
-        if current != name and warn:
-            warn_deprecated(f"The configuration key {old_key}", new_key)
-        descend = isinstance(value, Mapping) and any(key.startswith(f"{new_key}.") for key in RENAMED_KEYS)
-        upgraded[current] = upgrade_keys(value, new_key, warn=warn) if descend else value
+def upgrade_keys(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy the sections of a stored configuration, with today's names for their keys."""
+    upgraded = dict(config)
+    for section, table in config.items():
+        if isinstance(table, Mapping):
+            upgraded[section] = {RENAMED_KEYS.get(f"{section}.{key}", key): value for key, value in table.items()}
     return upgraded
+
+
+def upgrade_toml(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Upgrade the only renamed key that `to_toml()` has written: that of a searched strategy, in 0.2.0."""
+    return {**config, **upgrade_keys({"strategy": config["strategy"]})} if "strategy" in config else dict(config)
 
 
 def rename_custom_task(data: Mapping[str, Any]) -> dict[str, Any]:
@@ -122,3 +93,6 @@ def rename_custom_task(data: Mapping[str, Any]) -> dict[str, Any]:
     if name in ("segmentation", "tagging", "generation") and (data.get("replaces_task") or not was_built_in):
         spec["task"] = f"custom_{name}"
     return spec
+
+
+translate_deprecated_key = upgrade_key

@@ -8,11 +8,9 @@ from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.data import Placement
 from sparkdl.errors import InvalidValueError
 from sparkdl.simulate import SimulatedStrategy
-from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.train import TrainingLoop
 
 
-@add_spare_property
 class Strategy(Protocol):
     """Immutable description of how workers combine their gradients into parameter updates.
 

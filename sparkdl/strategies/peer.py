@@ -39,7 +39,6 @@ from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.fields import NATURAL, check_fields
 from sparkdl.strategies._advice import CommunicationMonitor, Remedy, advise_on_local_steps
-from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._local_steps import drop_replicas, estimate_default_averaging
 from sparkdl.strategies._resizing import is_finished, replace_shards
 from sparkdl.strategies.base import Strategy
@@ -67,7 +66,6 @@ class FallbackStrategy(Strategy, Protocol):
         """Run the remaining epochs through the driver, without restarting callbacks."""
 
 
-@add_spare_property
 @dataclass(frozen=True)
 class PeerStrategy(Strategy, ABC):
     """Base class of the strategies whose workers communicate directly. Subclasses define the training step.

@@ -60,9 +60,8 @@ class StrategyTraits(NamedTuple):
 
 def get_traits(strategy: Strategy | None) -> StrategyTraits:
     """Return what a strategy declares. A user's subclass may depend on its worker count, so it is never resizable."""
-    # A custom strategy needs no base class that could carry the alias of the hook's former name.
-    declared = (getattr(strategy, name, None) for name in ("traits", "_traits"))
-    traits = next((each for each in declared if isinstance(each, StrategyTraits)), StrategyTraits())
+    declared = getattr(strategy, "traits", None)
+    traits = declared if isinstance(declared, StrategyTraits) else StrategyTraits()
     return traits if is_built_in(strategy) else traits._replace(is_resizable=False, make_elastic=None, simulate=None)
 
 

@@ -27,7 +27,6 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, POSITIVE, check_fields
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies._advice import JobOverheadMonitor
-from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._resizing import train_through_driver
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
 from sparkdl.strategies.base import Strategy
@@ -61,7 +60,6 @@ _T = TypeVar("_T")
 _StepInputs = tuple[BroadcastRef[Array], BroadcastRef[Array] | None, BroadcastRef[list[Array]] | None]
 
 
-@add_spare_property
 @dataclass(frozen=True)
 class TreeAggregate(Strategy):
     """Sum gradients with a tree of Spark tasks and update the weights on the driver.

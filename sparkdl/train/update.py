@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
@@ -84,7 +83,7 @@ class ParameterShard:
 def apply_update(
     task: FitSpec,
     run: TrainState,
-    sums: StepVector | Array,
+    sums: StepVector,
     mean: Array | None = None,
     own: ParameterShard | None = None,
 ) -> StepStats:
@@ -106,9 +105,6 @@ def apply_update(
     Raises:
         TrainingError: If the loss or gradient is not finite and `on_nonfinite` is "error".
     """
-    if isinstance(sums, np.ndarray):
-        warn_deprecated("Passing an array to apply_update", "a StepVector")
-        sums = StepVector.wrap_array(task.model.layout, sums)
     lr = learning_rate(task, run)
     grad_norm = 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)

@@ -20,7 +20,7 @@ from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
-from sparkdl.storage.upgrade import check_format_version, translate_deprecated_key
+from sparkdl.storage.upgrade import check_format_version, upgrade_key
 from sparkdl.tuning._limits import UNITS
 from sparkdl.tuning.trial_job import StateFiles
 
@@ -143,9 +143,7 @@ class TrialJournal:
         try:
             stored = read_checksummed_json(self._files, path)
             check_format_version(stored, FORMAT_VERSION, f"The search journal {path}")
-            stored_settings = {
-                translate_deprecated_key(key, warn=False): value for key, value in redact(dict(stored["about"])).items()
-            }
+            stored_settings = {upgrade_key(key): value for key, value in redact(dict(stored["about"])).items()}
             records = [TrialRecord.from_json(record) for record in stored["records"]]
         except FileNotFoundError:
             return []

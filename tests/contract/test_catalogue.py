@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from sparkdl import nn, ops, optim
-from sparkdl._compat import list_public_names
 from sparkdl.nn import codec, zoo
 from sparkdl.nn.layer import config_name_of
 from tests import catalogue
@@ -109,7 +108,7 @@ def test_kinds_are_unambiguous() -> None:
 @pytest.mark.parametrize("package", [nn, zoo, ops, optim], ids=lambda p: p.__name__)
 def test_every_name_in_dunder_all_exists(package: Any) -> None:
     for module in [package, *import_submodules(package)]:
-        assert [name for name in list_public_names(module) if not hasattr(module, name)] == [], module.__name__
+        assert [name for name in getattr(module, "__all__", ()) if not hasattr(module, name)] == [], module.__name__
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._compat import list_public_names
 from sparkdl._typing import Array
 from sparkdl.train import metrics as package
 from sparkdl.train.metrics import METRICS as REGISTRY
@@ -44,7 +43,7 @@ def figures(case: MetricCase, acc: Array) -> dict[str, Any]:
 
 
 def test_every_metric_is_in_the_catalogue_and_registry() -> None:
-    exported = [getattr(package, name) for name in list_public_names(package)]
+    exported = [getattr(package, name) for name in package.__all__]
     public = {c for c in exported if inspect.isclass(c) and issubclass(c, Metric) and not inspect.isabstract(c)}
     assert {type(case.metric) for case in METRICS} == public == set(REGISTRY.values())
 

@@ -18,7 +18,7 @@ from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_
 from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.hadoop_files import HadoopFiles
 from sparkdl.storage.outputs import publish_folder
-from sparkdl.storage.records import read_json, write_json
+from sparkdl.storage.records import encode_json, read_json
 from tests.support.lakes import day
 
 
@@ -143,7 +143,7 @@ def test_a_failed_write_leaves_nothing(place: Place) -> None:
 
 def test_json_round_trips_with_non_finite_values(place: Place) -> None:
     files, root, _ = place
-    write_json(files, f"{root}/x.json", {"a": [1, None, "é"], "b": (float("nan"), -float("inf"), 0.5)})
+    files.write_bytes(f"{root}/x.json", encode_json({"a": [1, None, "é"], "b": (float("nan"), -float("inf"), 0.5)}))
     assert read_json(files, f"{root}/x.json") == {"a": [1, None, "é"], "b": ["nan", "-inf", 0.5]}
 
 

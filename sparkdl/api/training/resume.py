@@ -52,7 +52,6 @@ from sparkdl.tasks import Task
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import CheckpointManager, FitSpec, TimeBudget, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
-from sparkdl.train.checkpoint.deprecated import accept_config_hash
 from sparkdl.train.checkpoint.model_io import serialize_weights
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
@@ -65,7 +64,6 @@ INIT = 0  # random stream ID for weight initialization
 UNSCALED_TARGETS: dict[str, Any] = {"standardize_target": False, "target_mean": None, "target_std": None}
 
 
-@accept_config_hash
 @dataclass(frozen=True)
 class CheckpointPlan:
     """Where and how often to write checkpoints, and whether to resume from them.

@@ -72,15 +72,14 @@ def _check_cluster(args: argparse.Namespace) -> Diagnosis:
     from sparkdl.spark.errors import SPARK_ENDED
 
     config = load(args.conf, args.set, args.allow_code) if args.conf else None
-    master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
-    spark = _try_start_spark_session(master)
+    spark = _try_start_spark_session(args.master)
     if isinstance(spark, CheckResult):
         return Diagnosis((spark,))
     workers = args.workers or (config.training.workers if config else 0)
     try:
         return check_cluster_readiness(spark, workers, getattr(config and config.strategy, "network", None))
     except SPARK_ENDED as e:
-        return Diagnosis((_describe_spark_failure(e, master),))
+        return Diagnosis((_describe_spark_failure(e, args.master),))
 
 
 def _try_start_spark_session(master: str | None) -> SparkSession | CheckResult:

@@ -14,7 +14,6 @@ from sparkdl.config import load
 from sparkdl.errors import ConfigError
 from sparkdl.lake import Erasure, erase
 from sparkdl.lake.erasure.api import IncompleteErasureError, require_complete
-from sparkdl.storage.upgrade import translate_deprecated_key
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -60,7 +59,7 @@ def run(args: argparse.Namespace) -> int:
             raise ConfigError("Nothing was deleted, because the erasure was not confirmed. Pass --yes to confirm it.")
         return True
 
-    overridden = [translate_deprecated_key(assignment.partition("=")[0].replace(" ", "")) for assignment in args.set]
+    overridden = [assignment.partition("=")[0].replace(" ", "") for assignment in args.set]
     try:
         result = erase(
             config,

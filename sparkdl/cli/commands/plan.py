@@ -63,8 +63,7 @@ def _make_plan(args: argparse.Namespace) -> str:
         inputs = list_inputs(config, args.conf)
         check_output_file(LocalFiles(), "--plot", path, is_plot, overwrite=args.overwrite, inputs=inputs)
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)
-    master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
-    spark = None if hypothetical else start_session("sparkdl plan", master)
+    spark = None if hypothetical else start_session("sparkdl plan", args.master)
     if spark is None:
         config = prepare_to_run_without_spark(config, "sparkdl plan")
     with Progress() as progress:

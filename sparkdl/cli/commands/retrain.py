@@ -13,7 +13,6 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
-from sparkdl._compat import warn_deprecated
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.cli._output_files import check_output_file, list_inputs
 from sparkdl.cli.command import (
@@ -43,16 +42,11 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--dry-run", action="store_true", help="list and check the data without training")
     parser.add_argument("--force", action="store_true", help="repeat runs that have already finished")
     parser.add_argument("--from-scratch", action="store_true", help="do not start from the production weights")
-    parser.add_argument("--anew", action="store_true", help="deprecated alias of --from-scratch")
     parser.add_argument("--json", metavar="FILE", help="also write the record of the last run to this JSON file")
     add_overwrite_option(parser)
     add_config_options(parser)
     add_master_option(parser)
-    args = parser.parse_args(argv)
-    if args.anew:
-        warn_deprecated("--anew", "--from-scratch")
-        args.from_scratch = True
-    return args
+    return parser.parse_args(argv)
 
 
 def run(args: argparse.Namespace) -> int:

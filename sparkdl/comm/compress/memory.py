@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 
 CompressorState = dict[str, Array]
@@ -58,13 +57,6 @@ class ErrorFeedbackPolicy(ABC):
             subtract: Subtracts the decoded message from its argument, in place.
             state: The state to update in place.
         """
-
-    def flush(self, vec: Array, state: CompressorState) -> None:
-        """Deprecated: add the gradient that compression has held back to `vec` in place, and zero that residual."""
-        warn_deprecated("Memory.flush", 'state["residual"]')
-        vec += state.get("residual", 0)
-        for name in state.keys() & {"residual", "momentum"}:
-            state[name].fill(0)
 
 
 @dataclass(frozen=True)

@@ -10,11 +10,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import Any
 
 import pyarrow as pa
 
-from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
 from sparkdl._security import get_security
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
@@ -55,18 +53,6 @@ class LocalShards(AbstractContextManager["LocalShards"]):
         self.delete()
 
 
-def _convert_spare_argument(args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Merge the deprecated `spare` argument, the number of empty shards, into the `shards` argument."""
-    if "spare" not in kwargs:
-        return
-    warn_deprecated("spool_local(spare=...)", "Placement.from_rank_count(shards, idle)")
-    if "shards" in kwargs:
-        kwargs["shards"] = Placement.from_rank_count(kwargs["shards"], kwargs.pop("spare"))
-    else:
-        args[2] = Placement.from_rank_count(args[2], kwargs.pop("spare"))
-
-
-@accept_deprecated_arguments({"parts": "shards", "spare": None}, _convert_spare_argument)
 def write_local_shards(
     batches: Iterable[pa.RecordBatch],
     spec: DataSpec,

@@ -40,7 +40,7 @@ def restore_config(config: Config, production: Version, use_current: Collection[
     current = {*CURRENT, *map(_normalize_key, use_current)}
     table = to_dict(config)
     now = to_stored_form(config)
-    written = upgrade_keys(production.about["config"], warn=False)
+    written = upgrade_keys(production.about["config"])
     stored = complete_stored_config(written)
     known = {*CURRENT, *(f"{section}.{key}" for each in (stored, now) for section in each for key in each[section])}
     notes = [f"Ignore {key}, which neither configuration sets." for key in sorted(current - known) if "." in key]

@@ -26,7 +26,6 @@ from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, select_and_strip_prefix, to_safetensors
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
-from sparkdl.train.checkpoint.deprecated import accept_config_hash
 from sparkdl.train.checkpoint.incremental import CheckpointDelta, LastFullCheckpoint, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
     FORMAT_VERSION,
@@ -47,7 +46,6 @@ __all__ = ["CheckpointManager"]
 log = logging.getLogger(__name__)
 
 
-@accept_config_hash
 @dataclass
 class CheckpointManager:
     """Writes, prunes and restores the checkpoints of one fit.

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.seeding import create_generator
@@ -128,10 +127,7 @@ class ShardWorker:
         share: Ranges of the shard's rows to use. Defaults to the whole shard.
     """
 
-    def __init__(self, task: FitSpec, reader: ShardReader | ShardHandle, share: RowAssignment | None = None) -> None:
-        if isinstance(reader, ShardHandle):
-            warn_deprecated("Passing a Handle to ShardWorker", "a ShardReader")
-            reader = ShardReader(reader, task.info)
+    def __init__(self, task: FitSpec, reader: ShardReader, share: RowAssignment | None = None) -> None:
         self.task = task
         self.reader = reader
         self.share = share or RowAssignment(reader.handle.part)

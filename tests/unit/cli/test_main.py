@@ -114,11 +114,9 @@ def test_usage_errors_explain_the_fix(
     assert message in capsys.readouterr().err
 
 
-def test_anew_is_a_deprecated_alias_of_from_scratch() -> None:
+def test_from_is_no_abbreviation_of_from_scratch() -> None:
     assert retrain.parse_args(["c.toml", "--from-scratch"]).from_scratch
     assert not retrain.parse_args(["c.toml", "--from", "a", "--to", "b"]).from_scratch
-    with pytest.warns(DeprecationWarning, match="--from-scratch"):
-        assert retrain.parse_args(["c.toml", "--anew"]).from_scratch
 
 
 @pytest.mark.versions

@@ -12,8 +12,6 @@ import runpy
 
 import pytest
 
-from sparkdl._compat import aliases, list_public_names
-from sparkdl._compat.importer import resolve_moved_module
 from sparkdl.cli.commands import COMMANDS
 from sparkdl.versions import tomllib
 from tests.support.api_snapshot import ROOT
@@ -44,14 +42,13 @@ def read_public_modules():
 
 
 def list_released_names():
-    """List what the releases exported as "module:name", and their modules as "module:", by old and current paths."""
+    """List what the releases exported as "module:name", and their modules as "module:"."""
     paths = set()
     for release in API_SNAPSHOTS:
         snapshot = json.loads((GOLDEN / release / "api.json").read_text())
         paths |= snapshot["exports"].keys()
         paths |= {f"{module}:{name}" for module, names in snapshot["modules"].items() for name in ("", *names)}
-    paths |= {new if ":" in new else f"{old.partition(':')[0]}:{new}" for old, new in aliases.RENAMED_NAMES.items()}
-    return paths | {f"{resolve_moved_module(path.partition(':')[0])}:{path.partition(':')[2]}" for path in paths}
+    return paths
 
 
 def find_unlisted_exports(modules):
@@ -69,7 +66,9 @@ def find_unlisted_uses(text):
     """Return the sparkdl names that a guide imports, writes with their package or mentions as code, if not listed."""
     packages = [".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("sparkdl/**/__init__.py")]
     packages = [package for package in packages if "._" not in package]
-    exports = {(package, name) for package in packages for name in list_public_names(importlib.import_module(package))}
+    exports = {
+        (package, name) for package in packages for name in vars(importlib.import_module(package)).get("__all__", ())
+    }
     uses = set(re.findall(r"\b(sparkdl(?:\.[a-z_]+)*)\.(\w+)", text))
     for module, names in re.findall(r"from (sparkdl[\w.]*) import (\([^)]*|[\w, ]+)", text):
         uses |= {(module, name) for name in re.findall(r"\w+", re.sub(r" as \w+", "", names))}
@@ -95,7 +94,7 @@ def test_listed_names_are_exported_and_listed_once():
     assert len(LISTED) == len(set(LISTED))
     for path in LISTED:
         module, _, name = path.partition(":")
-        assert name in list_public_names(importlib.import_module(module)), path
+        assert name in importlib.import_module(module).__all__, path
 
 
 def test_internal_members_belong_to_listed_classes():
@@ -131,7 +130,7 @@ def test_unlisted_names_in_guides_are_detected(text, unlisted):
 
 
 @pytest.mark.long
-def test_reference_documents_the_lists_and_lists_aliases_separately(tmp_path):
+def test_reference_documents_the_lists(tmp_path):
     runpy.run_path(str(ROOT / "docs/reference_pages.py"))["write"](tmp_path)
     pages = {page.stem: page.read_text(encoding="utf-8") for page in tmp_path.iterdir()}
     documented = re.findall(r"(?m)^\.\. \S+:: (\S+)", pages["python"] + pages["extensions"])
@@ -139,4 +138,3 @@ def test_reference_documents_the_lists_and_lists_aliases_separately(tmp_path):
     assert ".. autofunction:: sparkdl.fit\n" in pages["python"]
     assert ".. autoclass:: sparkdl.nn.Layer\n" in pages["extensions"]
     assert "- **patience**: " in pages["configuration"]
-    assert "| `sparkdl.optim.Step` | `StepDecay` |" in pages["deprecated"]

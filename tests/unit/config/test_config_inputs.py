@@ -11,7 +11,6 @@ import pandas as pd
 import pytest
 
 from sparkdl import DataSpec, Training, nn
-from sparkdl._compat import config_keys
 from sparkdl.config import (
     CheckpointConfig,
     apply_overrides,
@@ -145,19 +144,6 @@ def test_python_dicts_become_objects(tmp_path: Path) -> None:
 def test_python_callers_get_errors_in_python_syntax(value: object, message: str) -> None:
     with pytest.raises(ConfigError, match=f"^{re.escape(message)}$"):
         convert_argument_to_config(Training, value, "training")
-
-
-def test_renamed_key_works_at_every_entry_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(config_keys.RENAMED_KEYS, "optimizer.rate", "lr")  # type: ignore[attr-defined]
-    for read in (
-        lambda: load(write_config(tmp_path, "[optimizer]\nrate = 0.5")).optimizer,
-        lambda: load(write_config(tmp_path, "[optimizer]\nlr = 0.1"), ["optimizer.rate=0.5"]).optimizer,
-        lambda: from_dict({"data": DATA, "optimizer": {"rate": 0.5}}).optimizer,
-        lambda: convert_argument_to_config(Optimizer, {"rate": 0.5}, "optimizer"),
-        lambda: apply_overrides("optimizer", SGD(), {"rate": 0.5}),
-    ):
-        with pytest.warns(DeprecationWarning, match=r"optimizer\.rate"):
-            assert read().lr == 0.5
 
 
 def test_load_without_file_leaves_defaults_unchanged() -> None:

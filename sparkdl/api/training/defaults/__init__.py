@@ -1,1 +1,0 @@
-"""The released location of the rules for defaults. Its modules are aliases into `sparkdl.defaults` and `apps`."""
