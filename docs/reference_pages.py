@@ -14,11 +14,12 @@ from typing import Any, get_type_hints
 
 from docs.flag_reference import render_flags
 from sparkdl import config, errors
-from sparkdl.codec import ClassRegistry
 from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
+from sparkdl.codec.schema import ClassRegistry
+from sparkdl.config.choices import SCHEMA
 from sparkdl.nn.zoo import ZOO
-from sparkdl.strategies import STRATEGIES
 from sparkdl.strategies.compatibility import CONFLICTS
+from sparkdl.strategies.registry import STRATEGIES
 from sparkdl.versions import tomllib
 
 PACKAGE = Path(errors.__file__).parent
@@ -44,7 +45,7 @@ def render_keys() -> Iterator[str]:
     for section in fields(config.Config):
         kind = next(iter(split_union(hints[section.name])))
         plain = split_annotated(kind)[0]
-        choice = config.SCHEMA.choices.get(plain)
+        choice = SCHEMA.choices.get(plain)
         yield f"\n## [{section.name}]\n"
         if isinstance(choice, ClassRegistry):
             yield from _render_choices(choice)
@@ -53,7 +54,7 @@ def render_keys() -> Iterator[str]:
         if section.name == "model":
             yield from (f'\n### name = "{name}"\n\n{_render_docstring(builder)}' for name, builder in ZOO.items())
     yield "\n## Nested objects\n"
-    for kind, choice in config.SCHEMA.choices.items():
+    for kind, choice in SCHEMA.choices.items():
         if isinstance(choice, ClassRegistry) and kind.__name__.lower() not in {f.name for f in fields(config.Config)}:
             yield f"\n### {kind.__name__}\n"
             yield from _render_choices(choice)
@@ -124,7 +125,7 @@ def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator
 def _render_choices(choice: ClassRegistry) -> Iterator[str]:
     for name, cls in choice.classes.items():
         yield f'\n### {choice.tag} = "{name}"\n'
-        for short, (target, fixed) in config.SCHEMA.short_names.items():
+        for short, (target, fixed) in SCHEMA.short_names.items():
             if target is cls:
                 options = "".join(f' with `{key} = "{value}"`' for key, value in fixed.items())
                 yield f'The name `"{short}"` selects this class{options}.\n'
@@ -157,7 +158,7 @@ def _format_default(cls: Any, path: tuple[str, ...]) -> str:
     value = field.default if field.default is not MISSING else field.default_factory()  # type: ignore[misc]
     if value is None or value in ((), {}) or (isinstance(value, Mapping) and not value):
         return ""
-    return f"`{config.SCHEMA.dump(value)}`" if isinstance(value, bool | int | float | str | tuple) else f"`{value}`"
+    return f"`{SCHEMA.dump(value)}`" if isinstance(value, bool | int | float | str | tuple) else f"`{value}`"
 
 
 def _render_docstring(obj: Any) -> str:

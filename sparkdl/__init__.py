@@ -17,15 +17,19 @@ __version__ = "0.10.0"
 
 if TYPE_CHECKING:
     from sparkdl import config, data, errors, lake, ml, nn, optim, strategies, tasks, tracking, train, tuning  # noqa: F401
-    from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
     from sparkdl.api.importing.loading import from_pretrained
     from sparkdl.api.inspection.comparison import compare
+    from sparkdl.api.model import TrainedModel, load
+    from sparkdl.api.training.fit import fit
+    from sparkdl.api.training.resume import CheckpointPlan
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
-    from sparkdl.data import DataSpec
-    from sparkdl.planner import plan
-    from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
+    from sparkdl.data.spec import DataSpec
+    from sparkdl.planner.planning import plan
+    from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
+    from sparkdl.train.callbacks.progress import Progress
+    from sparkdl.train.config import Training
     from sparkdl.train.interrupt import get_partial_result
 
 export_lazily(__name__)

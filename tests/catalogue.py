@@ -323,7 +323,7 @@ _COLUMNS = (
     nn.Input("town", (1,), size=3, dim=2),
 )
 _BASKET, _PAST = nn.Input("basket", (4,), size=5), nn.Input("past", (4, 2))
-_TABLE = nn.Inputs(_COLUMNS)
+_TABLE = Inputs(_COLUMNS)
 _TWINS = nn.Graph(
     [
         nn.Node("left_code", "left", nn.Sequential([nn.Dense(3), nn.BatchNorm(), nn.Tanh()])),
@@ -766,8 +766,8 @@ LAYERS = [
 # of Inception v3 is taken off); Keras' summary for MobileNet; the figures of He et al. 2016 for small images, which are
 # in millions, are summed exactly in test_zoo.py; for the others the layers, written out.
 _LARGE, _CIFAR, _DIGITS = (224, 224, 3), (32, 32, 3), (28, 28, 1)
-_CLICKS = nn.Inputs([nn.Input(f"n{i}", (1,)) for i in range(13)] + [nn.Input(f"c{i}", (1,), 100) for i in range(26)])
-_LISTS = nn.Inputs([nn.Input("price", (1,)), nn.Input("basket", (50,), 100), nn.Input("days", (28, 2))])
+_CLICKS = Inputs([nn.Input(f"n{i}", (1,)) for i in range(13)] + [nn.Input(f"c{i}", (1,), 100) for i in range(26)])
+_LISTS = Inputs([nn.Input("price", (1,)), nn.Input("basket", (50,), 100), nn.Input("days", (28, 2))])
 
 
 def _perceptron(inputs: int, *units: int) -> int:

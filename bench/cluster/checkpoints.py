@@ -23,7 +23,7 @@ import sparkdl
 from sparkdl.nn import Dense, Embedding, Flatten, Sequential
 from sparkdl.optim import Adam
 from sparkdl.storage.files import LocalFiles
-from sparkdl.strategies import STRATEGIES
+from sparkdl.strategies.registry import STRATEGIES
 
 __all__ = ["main"]
 

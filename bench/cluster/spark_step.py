@@ -24,15 +24,15 @@ import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
 from bench.support.report import Row, alternate, arguments, report
-from sparkdl.api import fit
+from sparkdl import DataSpec, Training, fit
 from sparkdl.backends.spark.classic.backend import SparkBackend
-from sparkdl.data import DataSpec, synthetic
 from sparkdl.data.spark.materialize import write_shards
+from sparkdl.data.synthetic import synthetic
 from sparkdl.nn import Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD
 from sparkdl.strategies.tree_aggregate import _compute_gradient
-from sparkdl.train import FitSpec, MetricSet, PartialResult, Training, TrainState
+from sparkdl.train import FitSpec, MetricSet, PartialResult, TrainState
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import apply_update
 

@@ -28,12 +28,10 @@ from pyspark.ml.torch.distributor import TorchDistributor
 from pyspark.sql import SparkSession
 
 from bench.support.report import Row, arguments, report
-from sparkdl.api import fit
-from sparkdl.data import DataSpec
+from sparkdl import DataSpec, Training, fit
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Training
 
 ROOT = Path(__file__).resolve().parents[2]
 WORKERS, BATCH, LR, MOMENTUM = 2, 256, 0.05, 0.9

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from sparkdl.data import BatchPlan, augment
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.vision.augment import augment
 from sparkdl.data.vision.decode import decode_image
 from sparkdl.train.step.allocator import retain_freed_memory
 

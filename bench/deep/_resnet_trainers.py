@@ -13,12 +13,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from sparkdl import nn
-from sparkdl.api import fit
-from sparkdl.data import BatchPlan, DataSpec, Flip, RandomCrop, ShardReader, augment, write_local_shards
+from sparkdl import DataSpec, Training, fit, nn
+from sparkdl.data import Flip, RandomCrop, ShardReader
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.vision.augment import augment
 from sparkdl.nn.zoo import resnet20
 from sparkdl.optim import SGD, Cosine, WarmUp
-from sparkdl.train import Training
 
 __all__ = ["Run", "ours", "rival"]
 

@@ -32,8 +32,9 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from bench.data.folder import require_data
+from sparkdl import Callback
 from sparkdl.apps.text.language_models import BATCH, RATES
-from sparkdl.train import Callback, TrainState
+from sparkdl.train import TrainState
 from sparkdl.train.step import allocator
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

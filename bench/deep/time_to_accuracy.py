@@ -27,9 +27,10 @@ from typing import Any
 import pandas as pd
 
 from bench.data.folder import require_data
+from sparkdl import Callback
 from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import load
-from sparkdl.train import Callback, TrainState
+from sparkdl.train import TrainState
 
 CONFIG = Path(__file__).resolve().parents[2] / "conf" / "cifar10-fast.toml"
 SHORT = [

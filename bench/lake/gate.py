@@ -26,7 +26,8 @@ from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake.adaptive.trainer import SAFETY_CONFIDENCE
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion.gate import NoEvidenceError, apply_holdout_rules, apply_safety_rules, collect_evidence
-from sparkdl.train import METRICS, MetricSet
+from sparkdl.train import MetricSet
+from sparkdl.train.metrics.metric_set import METRICS
 
 __all__ = ["Candidate", "main", "measure_rejections"]
 

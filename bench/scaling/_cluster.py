@@ -17,6 +17,7 @@ import sparkdl
 from bench.data.folder import require_data
 from bench.scaling._fits import Problem, load_clicks, load_large_table
 from bench.scaling._idle_share import compute_idle_share, read_cpu_times
+from sparkdl import Callback
 from sparkdl.api.training.dataset import Dataset, read_data
 from sparkdl.api.training.plan import FitPlan, plan_for_data
 from sparkdl.api.training.request import FitRequest, resolve_arguments
@@ -27,11 +28,12 @@ from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
 from sparkdl.data import ShardReader
 from sparkdl.optim.muon import Ranks
-from sparkdl.simulate import AllreduceSimulator, Cluster, ComputeTimeModel
 from sparkdl.simulate.base import SimulationInputs
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
+from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.exchange import simulate_synchronous_training
 from sparkdl.strategies.allreduce.sparse_steps import MIN_RANKS_FOR_OWNERS
-from sparkdl.train import Callback, FitSpec, ShardWorker, StepResult, StepRunner, StepVector, TrainingLoop, TrainState
+from sparkdl.train import FitSpec, ShardWorker, StepResult, StepRunner, StepVector, TrainingLoop, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization, is_orthogonalization_divided
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.exchange import EmbeddingExchange

@@ -6,7 +6,8 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from sparkdl.data import DataSpec, Number
+from sparkdl import DataSpec
+from sparkdl.data import Number
 from sparkdl.data.spark.materialize import write_shards
 
 COLUMNS = tuple(f"x{i}" for i in range(20))

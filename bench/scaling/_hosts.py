@@ -26,11 +26,11 @@ from sparkdl.api.training.execution import train_on_shards
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.backends import ProcessBackend
 from sparkdl.backends.processes import PRELOADED
-from sparkdl.comm import AllReducer
+from sparkdl.comm.chooser import AllReducer
 from sparkdl.data import Placement, ShardReader
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker import snapshots
-from sparkdl.simulate import Cluster
+from sparkdl.simulate.cluster import Cluster
 from sparkdl.strategies import AllReduce
 
 LAYOUTS = ((4, 1), (8, 1), (16, 1), (4, 8), (8, 4), (16, 2))  # hosts, and ranks per host

@@ -29,11 +29,12 @@ import pyarrow as pa
 from bench.support.paced_gradients import slow_down
 from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl.backends import ProcessBackend
-from sparkdl.comm import AllReducer
+from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.cost import LinkCost
 from sparkdl.nn import Dense, ReLU, Sequential
 from sparkdl.optim import SGD
-from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
+from sparkdl.simulate.run import simulate
 from sparkdl.strategies import AllReduce
 from sparkdl.train.step.gradient import ShardWorker
 

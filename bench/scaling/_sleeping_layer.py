@@ -15,7 +15,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn import Ctx, Layer, Params
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec
-from sparkdl.simulate import ComputeTimeModel
+from sparkdl.simulate.cluster import ComputeTimeModel
 
 __all__ = ["Lap", "Sleeper", "laps_in"]
 

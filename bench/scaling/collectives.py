@@ -124,7 +124,9 @@ def _arguments() -> argparse.Namespace:
 
 def _work(args: argparse.Namespace, place: Place) -> None:
     """Run one rank: join the group, then time every implementation at every vector size."""
-    from sparkdl.comm import AllReducer, TransportOptions, allreduce, barrier, connect
+    from sparkdl.comm import TransportOptions, allreduce, barrier
+    from sparkdl.comm.chooser import AllReducer
+    from sparkdl.comm.rendezvous import connect
 
     cidr = "127.0.0.0/8" if place.channel in LOOPBACK else CIDR
     options = TransportOptions(shared_memory=place.channel == "shm", cidr=cidr)

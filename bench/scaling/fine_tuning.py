@@ -48,6 +48,7 @@ from bench.scaling import _cluster, critical_path
 from bench.scaling._cluster import BIT_S, CORES_PER_HOST, WITHIN_HOST, describe_link, open_simulation
 from bench.scaling._fits import ROOT, Problem
 from bench.scaling._paced_daemon import WARM_UP_STEPS, Pace, draw_outputs
+from sparkdl import Callback
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.workload import estimate_start_s, find_frozen_parameters
 from sparkdl.data.shards.balance import divide_by_tokens
@@ -55,8 +56,8 @@ from sparkdl.nn import Ctx
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.transforms.transfer import freeze
 from sparkdl.optim.muon import Ranks
-from sparkdl.simulate import Cluster
-from sparkdl.train import Callback, FitSpec, ShardWorker, TrainState
+from sparkdl.simulate.cluster import Cluster
+from sparkdl.train import FitSpec, ShardWorker, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.step.gradient import ShardBatchSampler
 

@@ -33,17 +33,18 @@ from bench.scaling._file_rendezvous import make_file_allgather
 from bench.scaling._sleeping_layer import Sleeper, laps_in
 from bench.support.report import Row, arguments, report
 from bench.support.throttled_hosts import CIDR, DRIVER, Enter, can_throttle, throttled_hosts
-from sparkdl.api import fit
+from sparkdl import DataSpec, Training, fit
 from sparkdl.backends import ProcessBackend
-from sparkdl.comm import TransportOptions, connect
+from sparkdl.comm import TransportOptions
 from sparkdl.comm.measure import measure_latency_and_bandwidth, save_link_costs
-from sparkdl.config import load_network_speeds
-from sparkdl.data import DataSpec, synthetic
+from sparkdl.comm.rendezvous import connect
+from sparkdl.config.load import load_network_speeds
+from sparkdl.data.synthetic import synthetic
 from sparkdl.nn import Dense, Sequential
 from sparkdl.optim import SGD
-from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
+from sparkdl.simulate.run import simulate
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy
-from sparkdl.train import Training
 
 SPEC = DataSpec(features=("features",), label="label")
 BALLAST = 500_000  # parameters: 2 MB

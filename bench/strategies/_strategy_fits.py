@@ -16,14 +16,12 @@ import pyarrow as pa
 from bench.strategies._strategy_settings import Mode
 from bench.support.paced_gradients import Paced, paced, sent_bytes
 from bench.support.throttled_hosts import DRIVER, Enter
-from sparkdl.api import TrainedModel, fit
+from sparkdl import Callback, DataSpec, TrainedModel, Training, fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions
-from sparkdl.data import DataSpec
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD, Cosine, WarmUp
 from sparkdl.strategies import PeerStrategy
-from sparkdl.train import Callback, Training
 
 __all__ = ["RATE", "SLOWER", "Bench", "Result"]
 

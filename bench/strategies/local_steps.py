@@ -41,12 +41,12 @@ import sparkdl
 from bench.data.folder import require_data
 from bench.support.paced_gradients import Paced, paced, sent_bytes
 from bench.support.throttled_hosts import DRIVER, Enter, throttled_hosts
+from sparkdl import Callback
 from sparkdl.backends import LocalBackend, ProcessBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.compress import QSGD, Int8
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
-from sparkdl.train import Callback
 
 WORKERS = 4
 TOLERANCE = 1.03

@@ -22,15 +22,14 @@ import pyarrow as pa
 from bench.strategies._pipeline_probes import Observe, Pause, observed
 from bench.support.report import Row, arguments, report
 from bench.support.throttled_hosts import DRIVER, Enter, can_throttle, throttled_hosts
-from sparkdl.api import fit
+from sparkdl import DataSpec, Training, fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm.compress import Int8
-from sparkdl.data import Category, DataSpec
+from sparkdl.data import Category
 from sparkdl.nn import Dense, ReLU, Sequential
 from sparkdl.optim import SGD, Adam, Optimizer
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy
 from sparkdl.strategies.model_parallel.schedule import bubble_fraction
-from sparkdl.train import Training
 
 SPEC = DataSpec(features=("features",), label="label")
 WORKERS, LAYERS, ROWS, BATCH = 4, 8, 64, 128

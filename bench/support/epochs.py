@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import sparkdl
+from sparkdl import Callback
 
 
 @dataclass
-class EpochRecorder(sparkdl.train.Callback):
+class EpochRecorder(Callback):
     """Keeps the time and the weights of each epoch."""
 
     epochs: list[tuple[float, Any]] = field(default_factory=list)

@@ -16,6 +16,7 @@ import pandas as pd
 import sparkdl
 from bench.data.folder import require_data
 from sparkdl import nn
+from sparkdl.nn.losses.standardized import unwrap_loss
 
 __all__ = ["main"]
 
@@ -33,9 +34,7 @@ def main() -> int:
         spec = sparkdl.DataSpec([column for column in rows if column not in {label, *UNUSED}], label)
         model = sparkdl.fit(train, "tabular", spec, loss=nn.Quantile([0.1, 0.5, 0.9]), workers=1)
         y, actual = model.predict(test), test[[label]].to_numpy()
-        after, before = (
-            np.mean(actual <= y - shift, axis=0) for shift in (0, nn.unwrap_loss(model.model.loss).offsets)
-        )
+        after, before = (np.mean(actual <= y - shift, axis=0) for shift in (0, unwrap_loss(model.model.loss).offsets))
         print(f"{name} ({label}): coverage {after.round(3)}, without calibration {before.round(3)}", flush=True)
         missed |= not 0.88 <= after[-1] <= 0.92
     return int(missed)

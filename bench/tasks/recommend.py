@@ -29,6 +29,7 @@ import psutil
 
 import sparkdl
 from bench.data.folder import require_all, require_data
+from sparkdl import Callback
 
 __all__ = ["main"]
 
@@ -38,7 +39,7 @@ EVENTS_PER_USER = 20
 ITEMS = 50_000
 
 
-class EpochClock(sparkdl.train.Callback):
+class EpochClock(Callback):
     """Records the CPU time of the process at the end of each epoch."""
 
     def __init__(self) -> None:

@@ -27,10 +27,12 @@ from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Expl
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.training.presets import EXPORTERS
 from sparkdl.compiled.precision import Precision
-from sparkdl.data import DataInfo, Preprocess, TableEncoder
+from sparkdl.data import DataInfo
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.frames import convert_frame, convert_like, is_spark_frame
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.tabular.columns import build_record_dtype
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.text.encoders import (
     encoders_to_tensors,
     quantize_frozen_encoders,
@@ -55,9 +57,10 @@ from sparkdl.storage.staging import recover
 from sparkdl.tasks import OutputColumns, Task
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import attach_task, find_named_task, get_task, require_task
-from sparkdl.train import History, Metric, Profile
+from sparkdl.train import History, Metric
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 from sparkdl.train.checkpoint.warm_start import ENCODERS
+from sparkdl.train.profiling.profile import Profile
 
 # Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
 if TYPE_CHECKING:

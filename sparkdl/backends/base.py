@@ -6,7 +6,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Literal, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
-from sparkdl.comm import AllGather, Transport, TransportOptions
+from sparkdl.comm import Transport, TransportOptions
+from sparkdl.comm.rendezvous import AllGather
 from sparkdl.data import DataInfo, Placement, ShardHandle
 from sparkdl.storage.files import Files
 

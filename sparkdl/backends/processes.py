@@ -30,8 +30,9 @@ from sparkdl.backends.base import (
 from sparkdl.backends.errors import WorkerExitError
 from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.threads import LocalBackend
-from sparkdl.comm import AllGather, Transport, TransportOptions
+from sparkdl.comm import Transport, TransportOptions
 from sparkdl.comm.descriptors import reserve_descriptors
+from sparkdl.comm.rendezvous import AllGather
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials
-from sparkdl.comm import AllGather, Transport, TransportOptions, connect
+from sparkdl.comm import Transport, TransportOptions
+from sparkdl.comm.rendezvous import AllGather, connect
 
 
 def join_process_group(

@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from sparkdl.backends import base
-from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
-from sparkdl.data import LocalShards, Placement, ShardHandle
+from sparkdl.comm import Transport, TransportOptions, in_process_group
+from sparkdl.comm.rendezvous import AllGather
+from sparkdl.data import Placement, ShardHandle
+from sparkdl.data.shards.local import LocalShards
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote

@@ -6,7 +6,7 @@ import argparse
 from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.cli._engine import needs_spark_to_read
 from sparkdl.cli._local_predictions import write_local_table
 from sparkdl.cli._output import PredictionOutputOptions, pin_job

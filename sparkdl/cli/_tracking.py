@@ -9,13 +9,15 @@ import posixpath
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sparkdl.api import TrainedModel, load
 from sparkdl.api.filesystem import identify, resolve_filesystem
-from sparkdl.config import Config, TrackingConfig, to_dict
+from sparkdl.api.model import TrainedModel, load
+from sparkdl.config import Config, to_dict
+from sparkdl.config.sections import TrackingConfig
 from sparkdl.credentials import redact
 from sparkdl.errors import IncompleteError
 from sparkdl.storage.records import encode_json
-from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
+from sparkdl.tracking import MlflowRun, TensorBoard
+from sparkdl.tracking.trackers import Tracker
 
 log = logging.getLogger(__name__)
 

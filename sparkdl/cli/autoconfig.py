@@ -13,7 +13,7 @@ from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.label_detection import request_tags
 from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
-from sparkdl.config import DataConfig
+from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataFiles
 from sparkdl.data.names import list_unused
 from sparkdl.data.source.base import Source

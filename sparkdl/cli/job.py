@@ -23,22 +23,26 @@ from sparkdl.cli.saving import (
     save_metrics,
     save_report,
 )
-from sparkdl.config import Config, DataConfig, to_dict
+from sparkdl.config import Config, to_dict
+from sparkdl.config.sections import DataConfig
 from sparkdl.credentials import redact
-from sparkdl.data import DataFiles, DataInfo, synthetic
+from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.io.options import detect_format
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
+from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE, synthetic
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
-from sparkdl.nn import format_parameter_table, summary
+from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
+from sparkdl.nn.summary import format_parameter_table
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import METRICS_FILE
 from sparkdl.tasks.registry import choose_task, get_task
-from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
+from sparkdl.train import FitSpec, HistoryFile
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.callbacks.progress import Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
-from sparkdl.train.interrupt import defer_interrupt
+from sparkdl.train.interrupt import INTERRUPTED, defer_interrupt
 from sparkdl.versions import create_dataframe
 
 if TYPE_CHECKING:

@@ -18,7 +18,8 @@ from sparkdl.config.stored import complete_stored_config
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.formatting import format_number
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import list_folder
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, is_remote
 

@@ -18,7 +18,7 @@ from sparkdl.api.inspection.report import is_report
 from sparkdl.api.inspection.shareable import build_shareable_report
 from sparkdl.api.model import TrainedModel, is_occupied_by_non_model, write_model_folder
 from sparkdl.cli._output_files import check_output_file, is_replaceable
-from sparkdl.config import OutputConfig
+from sparkdl.config.sections import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError, reraise_as
 from sparkdl.nn.codec import encode
 from sparkdl.storage.access import copy_access

@@ -11,9 +11,11 @@ from sparkdl._stopping import use_stop_request
 from sparkdl.cli.job import TrainingJobResult, open_splits, save_and_test_model
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config
-from sparkdl.train import INTERRUPTED
-from sparkdl.tuning import SearchResult, TrialSettings, run_search
+from sparkdl.train.interrupt import INTERRUPTED
+from sparkdl.tuning import SearchResult
 from sparkdl.tuning.journal import TrialRecord
+from sparkdl.tuning.search import run_search
+from sparkdl.tuning.settings import TrialSettings
 
 
 class TuneOutcome(NamedTuple):

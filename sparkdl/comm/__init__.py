@@ -27,22 +27,21 @@ if TYPE_CHECKING:
         tree_allreduce,
     )
     from sparkdl.comm.rendezvous import AllGather, connect
-    from sparkdl.comm.schedules import chunk_bounds
     from sparkdl.comm.topology import RankPlacement
-    from sparkdl.comm.transport import (
+    from sparkdl.comm.transport.base import SendHandle, Transport
+    from sparkdl.comm.transport.errors import (
         CommError,
         MessageMismatch,
-        MeteredTransport,
         Op,
         OperationTimeout,
         PeerAborted,
         PeerLost,
         RendezvousError,
-        SendHandle,
-        Transport,
-        TransportOptions,
-        in_process_group,
     )
+    from sparkdl.comm.transport.in_process import in_process_group
+    from sparkdl.comm.transport.metered import MeteredTransport
+    from sparkdl.comm.transport.options import TransportOptions
+    from sparkdl.core.ring_allreduce import chunk_bounds
 
 export_lazily(__name__)
 

@@ -22,8 +22,10 @@ from numpy.lib.stride_tricks import as_strided
 
 from sparkdl._typing import Array
 from sparkdl.comm.executor import REDUCERS, compile_schedule, execute_schedule
-from sparkdl.comm.schedules import CollectiveSchedule, rabenseifner_schedule, split_range, tree_schedule
-from sparkdl.comm.schedules.base import _RankSubsetSchedule
+from sparkdl.comm.schedules import CollectiveSchedule
+from sparkdl.comm.schedules.base import _RankSubsetSchedule, split_range
+from sparkdl.comm.schedules.halving import rabenseifner_schedule
+from sparkdl.comm.schedules.tree import tree_schedule
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport import arena as arenas
 from sparkdl.comm.transport.base import Transport

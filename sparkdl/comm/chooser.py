@@ -28,7 +28,7 @@ from sparkdl.comm.arena_allreduce import (
 )
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES, AllreduceName, Reduction, allreduce, broadcast
 from sparkdl.comm.measure import AlgorithmCandidate, benchmark_allreduce_algorithms, measure_latency_and_bandwidth
-from sparkdl.comm.schedules import HierarchicalSchedule
+from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.base import Transport
 from sparkdl.errors import InvalidValueError

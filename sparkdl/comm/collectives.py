@@ -19,9 +19,16 @@ from sparkdl._typing import Array
 from sparkdl.comm import schedules
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
 from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute_schedule
+from sparkdl.comm.schedules.barrier import dissemination_schedule
+from sparkdl.comm.schedules.base import RerootedSchedule
 from sparkdl.comm.schedules.bruck import choose_allgather
+from sparkdl.comm.schedules.chain import chain_broadcast, chain_reduce
+from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
+from sparkdl.comm.schedules.ring import RingReduceScatter
+from sparkdl.comm.schedules.tree import tree_broadcast
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.base import SendHandle, Transport, wait_for_all
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.errors import InvalidValueError
 
 Reduction = Literal["sum", "mean", "max"]
@@ -187,7 +194,7 @@ def hierarchical_allreduce(
         leaders: Ranks per host that communicate with other hosts. Defaults to the fewest ranks on any host.
         tag: Message tag, which must match on all ranks.
     """
-    allreduce(t, vec, op, schedules.HierarchicalSchedule(hosts, leaders or hosts.max_leaders_per_host), tag=tag)
+    allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.max_leaders_per_host), tag=tag)
 
 
 def shared_memory_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
@@ -215,7 +222,7 @@ def broadcast(t: Transport, vec: Array, root: int = 0, tag: int = 0) -> None:
         CommError: If communication fails.
     """
     _check_vector(vec)
-    schedule = schedules.tree_broadcast if vec.nbytes <= TREE_BYTES else schedules.chain_broadcast
+    schedule = tree_broadcast if vec.nbytes <= TREE_BYTES else chain_broadcast
     _run_schedule(t, _change_root_rank(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
 
 
@@ -233,7 +240,7 @@ def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: in
         CommError: If communication fails.
     """
     _check_vector(vec)
-    schedule = schedules.tree_reduce if vec.nbytes <= TREE_BYTES else schedules.chain_reduce
+    schedule = schedules.tree_reduce if vec.nbytes <= TREE_BYTES else chain_reduce
     _run_schedule(t, _change_root_rank(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
 
 
@@ -260,7 +267,7 @@ def reduce_scatter(
         CommError: If communication fails.
     """
     bounds = _resolve_chunk_bounds(t, vec, bounds)
-    _run_schedule(t, schedules.RingReduceScatter(bounds), vec, op, 1, tag)
+    _run_schedule(t, RingReduceScatter(bounds), vec, op, 1, tag)
     return vec[bounds[t.rank] : bounds[t.rank + 1]]
 
 
@@ -354,7 +361,7 @@ def barrier(t: Transport, tag: int = 0) -> None:
     Raises:
         CommError: If communication fails.
     """
-    _run_schedule(t, schedules.dissemination_schedule, np.zeros(2, np.uint8), "sum", 1, tag)
+    _run_schedule(t, dissemination_schedule, np.zeros(2, np.uint8), "sum", 1, tag)
 
 
 def _run_schedule(
@@ -372,13 +379,13 @@ def _run_schedule(
 def _change_root_rank(t: Transport, schedule: schedules.CollectiveSchedule, root: int) -> schedules.CollectiveSchedule:
     if not 0 <= root < t.size:
         raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
-    return schedules.RerootedSchedule(schedule, root) if root else schedule
+    return RerootedSchedule(schedule, root) if root else schedule
 
 
 def _resolve_chunk_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[int, ...]:
     _check_vector(vec)
     if bounds is None:
-        return schedules.chunk_bounds(vec.size, t.size)
+        return chunk_bounds(vec.size, t.size)
     if len(bounds) != t.size + 1 or bounds[0] != 0 or bounds[-1] != vec.size or any(a > b for a, b in pairwise(bounds)):
         raise InvalidValueError(f"bounds must rise from 0 to {vec.size} in {t.size} chunks, one per rank; got {bounds}")
     return bounds

@@ -6,7 +6,8 @@ from sparkdl.config.load import load
 from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
-    from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema
+    from sparkdl.codec.location import ConfigLocation
+    from sparkdl.codec.schema import ClassRegistry, Codec, Schema
     from sparkdl.config.changes import apply_overrides
     from sparkdl.config.choices import SCHEMA, ModelConfig
     from sparkdl.config.load import (

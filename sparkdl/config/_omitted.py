@@ -6,7 +6,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
-from sparkdl.codec import ConfigLocation
+from sparkdl.codec.location import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config
 from sparkdl.data.tabular.column_types import drop_default_count, pins_default_count

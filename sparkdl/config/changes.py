@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass, replace
 from typing import Any
 
-from sparkdl.codec import ConfigLocation, NotSerializableError
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.codec.schema import NotSerializableError
 from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_keys_defining_network
 from sparkdl.config.sections import TrainingConfig
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule

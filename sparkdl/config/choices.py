@@ -12,11 +12,17 @@ from typing import Annotated, Any, Literal, get_type_hints
 
 from sparkdl._text import find_closest_choice, match_name, suggest_name
 from sparkdl._typing import Shape
-from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema, describe_type, list_config_keys
-from sparkdl.comm.compress import COMPRESSORS, Compressor
-from sparkdl.comm.gossip import TOPOLOGIES, Topology
+from sparkdl.codec.annotations import describe_type, list_config_keys
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.codec.schema import ClassRegistry, Codec, Schema
+from sparkdl.comm.compress import Compressor
+from sparkdl.comm.compress.registry import COMPRESSORS
+from sparkdl.comm.gossip import Topology
+from sparkdl.comm.gossip.topologies import TOPOLOGIES
 from sparkdl.config.search_space import parse_search_space, serialize_search_space
-from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
+from sparkdl.data.tabular.column_types import KINDS
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH, PretrainedName
 from sparkdl.lazy import LazyRegistry
@@ -25,13 +31,19 @@ from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
-from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
-from sparkdl.samplers import SAMPLERS, Sampler, Space
-from sparkdl.strategies import SHORT_NAMES, STRATEGIES, Strategy
+from sparkdl.optim import Optimizer, OuterOptimizer, Schedule, WarmUp
+from sparkdl.optim.outer import OUTER
+from sparkdl.optim.registry import OPTIMIZERS, SCHEDULES
+from sparkdl.samplers import Sampler
+from sparkdl.samplers.registry import SAMPLERS
+from sparkdl.samplers.space import Space
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.registry import SHORT_NAMES, STRATEGIES
 from sparkdl.tasks.registry import APPLICATIONS
-from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
-from sparkdl.train.metrics import METRICS, Metric
-from sparkdl.train.metrics.metric_set import BINARY_NAMES
+from sparkdl.train import StopAtValue, TimeBudget
+from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
+from sparkdl.train.metrics import Metric
+from sparkdl.train.metrics.metric_set import BINARY_NAMES, METRICS
 
 FORMS = ("name", "function", "layers")
 DEFAULT = "tabular"  # the model used if none is named

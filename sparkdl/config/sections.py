@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-from sparkdl.codec import FlattenKeysMarker, format_value
-from sparkdl.codec.annotations import ImportedType
+from sparkdl.codec.annotations import FlattenKeysMarker, ImportedType
+from sparkdl.codec.location import format_value
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig, names_pretrained_model
 from sparkdl.config.retraining import (
@@ -18,7 +18,7 @@ from sparkdl.config.retraining import (
     RegistryConfig,
     TrainingWindowConfig,
 )
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval, check_fields
@@ -26,9 +26,12 @@ from sparkdl.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_l
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
-from sparkdl.samplers import Sampler, Space, SuccessiveHalving
-from sparkdl.simulate import ComputeTimeModel
-from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.samplers import Sampler
+from sparkdl.samplers.halving import SuccessiveHalving
+from sparkdl.samplers.space import Space
+from sparkdl.simulate.cluster import ComputeTimeModel
+from sparkdl.strategies import Auto, Strategy
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories, lacks_label
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget

@@ -13,17 +13,20 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.codec import ClassRegistry, format_value, list_config_keys
+from sparkdl.codec.annotations import list_config_keys
+from sparkdl.codec.location import format_value
+from sparkdl.codec.schema import ClassRegistry
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config._omitted import OMITTED, flatten_omissions
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.lazy import LazyRegistry
-from sparkdl.nn import Layer, encode
+from sparkdl.nn import Layer
+from sparkdl.nn.codec import encode
 from sparkdl.nn.layer import config_name_of
-from sparkdl.optim import SCHEDULES
+from sparkdl.optim.registry import SCHEDULES
 from sparkdl.storage.upgrade import upgrade_key
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 Settings = dict[str, Any]
 

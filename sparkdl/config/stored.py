@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from sparkdl.codec import ConfigLocation, list_config_keys
+from sparkdl.codec.annotations import list_config_keys
+from sparkdl.codec.location import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.load import to_dict
 from sparkdl.config.sections import Config

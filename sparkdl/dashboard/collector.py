@@ -21,8 +21,9 @@ from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.series import EpochMetricSeries, StepMetricSeries, round_for_display
 from sparkdl.dashboard.workers import WorkerTimeline
 from sparkdl.errors import Cancelled
-from sparkdl.train import INTERRUPTED, Callback, FitSpec, History, TrainState
-from sparkdl.train.callbacks.base import Logs
+from sparkdl.train import FitSpec, History, TrainState
+from sparkdl.train.callbacks.base import Callback, Logs
+from sparkdl.train.interrupt import INTERRUPTED
 
 log = logging.getLogger(__name__)
 

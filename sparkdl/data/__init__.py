@@ -20,23 +20,17 @@ if TYPE_CHECKING:
     from sparkdl.data.shards.reader import ShardReader
     from sparkdl.data.shards.shard import Shard, ShardFileInfo, ShardHandle, ShardMissing
     from sparkdl.data.spec import DataSpec
-    from sparkdl.data.tabular.column_types import (
-        KINDS,
-        Categories,
-        Category,
-        Image,
-        Kind,
-        Number,
-        Sequence,
-        SparseVector,
-        Text,
-        Time,
-    )
+    from sparkdl.data.tabular.column_types import KINDS
     from sparkdl.data.tabular.encoder import Preparation, TableEncoder
-    from sparkdl.data.tabular.kinds.categories import Words
+    from sparkdl.data.tabular.kinds.base import Kind
+    from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
     from sparkdl.data.tabular.kinds.chat import Chat
+    from sparkdl.data.tabular.kinds.numeric import Number, Sequence
+    from sparkdl.data.tabular.kinds.pretrained import Image, Text
+    from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
     from sparkdl.data.tabular.kinds.tagged_text import TaggedText
     from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
+    from sparkdl.data.tabular.kinds.times import Time
     from sparkdl.data.vision.augment import (
         AUGMENTATIONS,
         Augmentation,

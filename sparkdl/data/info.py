@@ -19,8 +19,8 @@ from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec, spec_from_json, spec_to_json
 from sparkdl.data.stats.input_profile import InputProfile
 from sparkdl.data.stats.label_stats import LabelSummary
-from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
+from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics

@@ -15,8 +15,10 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category, Kind, SparseVector
 from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.categories import Category
+from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.errors import DataError
 from sparkdl.inputs import Inputs
 

@@ -12,8 +12,10 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.codec import ClassRegistry, Schema
-from sparkdl.data.tabular.column_types import KINDS, Kind, Number, kind_from_json, kind_to_json, parse_column_kind
+from sparkdl.codec.schema import ClassRegistry, Schema
+from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.vision.augment import RandomResizedCrop
 from sparkdl.defaults.omissions import (
     allow_omitting,

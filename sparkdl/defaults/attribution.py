@@ -11,18 +11,19 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from sparkdl.codec import NotSerializableError, list_config_keys
-from sparkdl.codec.annotations import get_field_default
+from sparkdl.codec.annotations import get_field_default, list_config_keys
+from sparkdl.codec.schema import NotSerializableError
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA
 from sparkdl.config.settings import find_tag_and_name
 from sparkdl.credentials import redact
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import list_omitted
 from sparkdl.defaults.resolved import Setting
 from sparkdl.defaults.sources import DEFAULT, Decision
 from sparkdl.defaults.version_choice import VERSION_KEY
-from sparkdl.nn import Loss, unwrap_loss
+from sparkdl.nn import Loss
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task
 

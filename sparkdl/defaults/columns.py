@@ -6,7 +6,8 @@ import math
 from dataclasses import replace
 from typing import NamedTuple
 
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.versions import VersionTable
 

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from typing import NamedTuple
 
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults, is_omitted
 from sparkdl.defaults.sources import Source
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import Loss, SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
-from sparkdl.train import Callback, Training
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 
 SOURCE = Source("general defaults of networks", __name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.sources import Source
@@ -13,7 +13,8 @@ from sparkdl.defaults.version_choice import SUPPORT
 from sparkdl.optim import Muon
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
-from sparkdl.train import FitSpec, StopAtValue, TimeBudget, Training
+from sparkdl.train import FitSpec, StopAtValue, TimeBudget
+from sparkdl.train.config import Training
 
 SOURCE = Source("not supported by the strategy", __name__)
 

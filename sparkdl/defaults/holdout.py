@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.defaults.versions import VersionTable

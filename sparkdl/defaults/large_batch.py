@@ -22,7 +22,7 @@ from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.muon import is_weight_name
 from sparkdl.optim.rule import Rule
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 MANY_ROWS = 100_000
 SOURCE = Source(f"large batches above {MANY_ROWS:,} rows", __name__)

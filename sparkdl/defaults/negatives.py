@@ -9,7 +9,7 @@ from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import InBatchContrastive, Loss
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import is_built_in
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 
 class NegativeRules(NamedTuple):

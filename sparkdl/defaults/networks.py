@@ -13,7 +13,8 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
@@ -27,8 +28,9 @@ from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.transforms.running_statistics import iter_running_statistics
 from sparkdl.optim import Muon, Polynomial, WarmUp
 from sparkdl.optim.muon import is_weight_name
-from sparkdl.train import BestModel, EarlyStopping, Training
+from sparkdl.train.callbacks.base import BestModel, EarlyStopping
 from sparkdl.train.callbacks.overfitting import UndoOverfitting
+from sparkdl.train.config import Training
 from sparkdl.train.matrices import bind_to_model
 
 SOURCE = Source("the recipe of deep networks", __name__)

@@ -12,14 +12,16 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from sparkdl.codec import ConfigLocation
+from sparkdl.codec.location import ConfigLocation
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA, ModelConfig, allow_model_function_import
 from sparkdl.credentials import redact
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories
-from sparkdl.train import Callback, Metric, Training
+from sparkdl.train import Metric
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 
 TYPES: Mapping[str, Any] = {
     **{name: SECTIONS[name] for name in ("loss", "optimizer", "schedule", "strategy")},

@@ -6,7 +6,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl.data import DataInfo, DataSpec, Preprocess
+from sparkdl.data import DataInfo
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.input_profile import FAR_STD, Scales
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import is_omitted

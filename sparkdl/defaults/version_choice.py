@@ -7,13 +7,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults, is_omitted, list_lost_omissions, list_omitted
 from sparkdl.defaults.sources import Source
 from sparkdl.defaults.versions import NEWEST_VERSION, VersionTable, get_requested_version
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits, is_built_in
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

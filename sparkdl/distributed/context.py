@@ -15,7 +15,8 @@ from typing import Any, Protocol
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, allgatherv, allreduce, broadcast
+from sparkdl.comm import Transport, allgather, allreduce, broadcast
+from sparkdl.comm.collectives import allgatherv
 from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.train import FitSpec, ShardWorker, StepRunner, TrainState
 from sparkdl.train.profiling.usage import ResourceUsage

@@ -12,9 +12,10 @@ from typing_extensions import Self
 
 from sparkdl import errors
 from sparkdl.backends.errors import DriverUnreachableError, WorkerExitError
-from sparkdl.comm import CommError, PeerAborted, RendezvousError
+from sparkdl.comm import CommError
 from sparkdl.comm.descriptors import find_descriptor_error
-from sparkdl.data import ShardMissing
+from sparkdl.comm.transport.errors import PeerAborted, RendezvousError
+from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.distributed.protocol.messages import Message
 from sparkdl.errors import ConfigError, SparkdlError, TrainingError
 from sparkdl.versions import add_note

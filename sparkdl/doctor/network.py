@@ -21,10 +21,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.comm import TransportOptions, connect
+from sparkdl.comm import TransportOptions
 from sparkdl.comm.arena_allreduce import group_ranks_by_shared_memory
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import measure_latency_and_bandwidth
+from sparkdl.comm.rendezvous import connect
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.errors import SparkdlError

@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from sparkdl.lake.erasure.plan import Erasure
     from sparkdl.lake.monitoring.api import monitor
     from sparkdl.lake.monitoring.result import Alert, MonitorResult, Observation
-    from sparkdl.lake.registry.status import LogEntry, QuarantineEntry, RegistryStatus
-    from sparkdl.lake.registry.store import Promotion, Registry, Version
+    from sparkdl.lake.registry.status import LogEntry, Promotion, QuarantineEntry, RegistryStatus
+    from sparkdl.lake.registry.store import Registry
+    from sparkdl.lake.registry.version import Version
     from sparkdl.lake.replays.api import replay
     from sparkdl.lake.replays.result import ReplayResult, ReplayStep
     from sparkdl.lake.run.runner import RetrainResult

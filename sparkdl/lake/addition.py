@@ -12,7 +12,7 @@ from dataclasses import replace
 from pyspark.sql import SparkSession
 
 import sparkdl
-from sparkdl.api import TrainedModel, load
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.errors import ConfigError, DataError

@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from pyspark.sql import SparkSession
 
 from sparkdl.api.training.base_models import use_stored_base
-from sparkdl.config import Config, LakeConfig, load
+from sparkdl.config import Config, load
 from sparkdl.config.choices import names_pretrained_model
+from sparkdl.config.retraining import LakeConfig
 from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConfigError, ConflictError, DataError, IncompleteError
 from sparkdl.lake.partitions.dataset import LakeTable

@@ -15,10 +15,9 @@ from pyspark.sql import Column, DataFrame, DataFrameWriter, Observation, SparkSe
 from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
-from sparkdl.api import TrainedModel, load
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.config import LakeConfig
-from sparkdl.config.retraining import DataQualityChecksConfig
+from sparkdl.config.retraining import DataQualityChecksConfig, LakeConfig
 from sparkdl.credentials import SQL_MASK, is_masked, mask_keys_in_errors, redact
 from sparkdl.data.io.copies import map_copied_columns
 from sparkdl.data.source.frames import convert_frame
@@ -40,10 +39,11 @@ from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import select_labeled
 from sparkdl.lake.registry.outputs import record_output
-from sparkdl.lake.registry.store import Registry, Version
-from sparkdl.lake.sources import open_source
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.sources.base import guard_reads, verify_reads
 from sparkdl.lake.sources.expressions import row_hash
+from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.validation.quarantine import Quarantine
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.waits import watch_jobs

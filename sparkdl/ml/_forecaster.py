@@ -9,7 +9,7 @@ from pyspark.ml.param import TypeConverters
 from pyspark.ml.param.shared import HasLabelCol, HasPredictionCol
 from pyspark.sql import DataFrame
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator

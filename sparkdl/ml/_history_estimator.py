@@ -9,7 +9,8 @@ from pyspark.sql import DataFrame
 from typing_extensions import Self
 
 from sparkdl._text import format_suggestion
-from sparkdl.api import TrainedModel, fit
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.fit import fit
 from sparkdl.errors import InvalidTypeError
 from sparkdl.ml.arguments import SEED_MODULUS, initial_model_as_path
 from sparkdl.ml.params import FitParams, NetworkParams, SetParamsMixin, get_param_values

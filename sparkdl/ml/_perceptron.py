@@ -12,8 +12,10 @@ from dataclasses import replace
 
 from sparkdl import nn
 from sparkdl._typing import Shape
-from sparkdl.api import TrainedModel
-from sparkdl.data import Preparation, Preprocess, SparseVector, TableEncoder
+from sparkdl.api.model import TrainedModel
+from sparkdl.data import SparseVector
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVectorFeatureEncoder
 from sparkdl.errors import ConfigError

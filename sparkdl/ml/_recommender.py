@@ -15,7 +15,7 @@ from pyspark.ml.param.shared import HasPredictionCol
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.apps.recommendation import factors
 from sparkdl.apps.recommendation.recommender import Recommender
 from sparkdl.apps.recommendation.spec import Interactions

@@ -7,8 +7,8 @@ from typing import Any
 
 from pyspark.ml import Transformer
 
-from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.model import TrainedModel
 from sparkdl.ml.classifier import NeuralNetworkClassifier
 from sparkdl.ml.regressor import NeuralNetworkRegressor
 from sparkdl.ml.stages import NetworkModel

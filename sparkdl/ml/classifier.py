@@ -14,7 +14,7 @@ from pyspark.sql import DataFrame
 from typing_extensions import Self
 
 from sparkdl._hints import explain_unsupported_keywords
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
@@ -25,8 +25,8 @@ from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks import OutputColumns
-from sparkdl.train import Callback, Training
-from sparkdl.train.config import Effort
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Effort, Training
 
 MAX_ABSENT_CLASSES = 1000  # beyond this, labels are codes such as years, and padding the vectors would waste memory
 

@@ -11,21 +11,26 @@ from sparkdl._text import match_name
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import resolve_component
-from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
-from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
+from sparkdl.codec.annotations import list_config_keys
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.codec.schema import NotSerializableError
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import NETWORKS, names_pretrained_model
-from sparkdl.data import DataSpec
+from sparkdl.config.choices import NETWORKS, SCHEMA, ModelConfig, names_pretrained_model
+from sparkdl.config.sections import TrainingConfig
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
-from sparkdl.nn.codec import LOSSES
+from sparkdl.nn import Layer, Loss, Sequential
+from sparkdl.nn.codec import LOSSES, decode_layer, decode_loss, encode
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import STRATEGIES, PeerStrategy
-from sparkdl.train import Callback, Metric, Training
-from sparkdl.train.metrics import METRICS
+from sparkdl.strategies import PeerStrategy
+from sparkdl.strategies.registry import STRATEGIES
+from sparkdl.train import Metric
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 from sparkdl.train.metrics.function import wrap_function
+from sparkdl.train.metrics.metric_set import METRICS
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidat
 from typing_extensions import Self
 
 from sparkdl._typing import Shape
-from sparkdl.config import ModelConfig
+from sparkdl.config.choices import ModelConfig
 from sparkdl.errors import InvalidValueError
 from sparkdl.ml.objects import make_param_converter
 from sparkdl.nn import Layer

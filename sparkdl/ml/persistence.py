@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeVar
 from pyspark.ml.param import Params
 from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, MLWriter
 
-from sparkdl.api import TrainedModel, load
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary

@@ -10,7 +10,7 @@ from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
 
 from sparkdl._hints import explain_unsupported_keywords
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
@@ -19,8 +19,8 @@ from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks import OutputColumns
 from sparkdl.tasks.registry import REGRESSION
-from sparkdl.train import Callback, Training
-from sparkdl.train.config import Effort
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Effort, Training
 
 
 @add_param_setters

@@ -12,14 +12,16 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl.config import SCHEMA, ConfigLocation
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.config.choices import SCHEMA
 from sparkdl.config.search_space import parse_search_space, serialize_search_space
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_column_case_to_params
 from sparkdl.ml.objects import SOURCE
 from sparkdl.ml.params import NameOrDict, SetParamsMixin, add_param_getters, add_param_setters, declare_param
 from sparkdl.ml.stages import NetworkEstimator, StagePersistenceMixin
-from sparkdl.samplers import Sampler, Space
+from sparkdl.samplers import Sampler
+from sparkdl.samplers.space import Space
 from sparkdl.tuning import search
 
 # Params that `search` names differently.

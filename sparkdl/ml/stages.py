@@ -16,10 +16,11 @@ from pyspark.ml.util import MLReadable, MLWritable
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl.api import TrainedModel, fit
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
 from sparkdl.api.inspection.attributions import Explainer
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.fit import fit
 from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.data.source.frames import convert_frame, is_spark_frame
 from sparkdl.errors import ConfigError, DataError

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from sparkdl.train import Callback, History, TrainState
+from sparkdl.train import History, TrainState
+from sparkdl.train.callbacks.base import Callback
 
 
 @dataclass(frozen=True)

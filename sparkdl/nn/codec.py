@@ -13,7 +13,8 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from sparkdl._text import format_suggestion
-from sparkdl.codec import ClassRegistry, ConfigLocation, Schema
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.codec.schema import ClassRegistry, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
 from sparkdl.lazy import LazyRegistry

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import are_kernels_enabled
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.compiled.precision import PRECISIONS, Precision, use_precision
 from sparkdl.errors import InvalidValueError

@@ -27,7 +27,7 @@ import numpy as np
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import are_kernels_enabled
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.compiled.precision import use_precision, uses_amx, uses_bfloat16
 from sparkdl.errors import InvalidValueError

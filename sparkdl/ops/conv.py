@@ -21,8 +21,9 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import are_kernels_enabled, dispatch_to
+from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.blas import is_batch_invariant
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.ops.depthwise import depthwise_conv2d, depthwise_grad_data, depthwise_grad_weights
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.phases import StridePhase, list_stride_phases

@@ -19,7 +19,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import are_kernels_enabled, dispatch_to
+from sparkdl.compiled import dispatch_to
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.ops.conv import conv2d_grad_data
 from sparkdl.ops.phases import list_stride_phases
 from sparkdl.ops.scratch import allocate_aligned

@@ -14,9 +14,9 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.blas import batch_invariant_matmul, get_blas_substitutes, get_product_helpers, share_products
 from sparkdl.compiled.byte_tiles import GROUP, has_vnni
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.ops import winograd
 from sparkdl.ops.algorithms import ConvProblem, estimate_winograd_cost
 from sparkdl.ops.conv import _iter_im2row_matrices

@@ -5,11 +5,12 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
+    from sparkdl._typing import Segment
     from sparkdl.fields import Interval
     from sparkdl.optim.adadelta import Adadelta
     from sparkdl.optim.adagrad import AdaGrad
     from sparkdl.optim.adam import Adam, AdamW, Nadam
-    from sparkdl.optim.base import Optimizer, Segment, State
+    from sparkdl.optim.base import Optimizer, State
     from sparkdl.optim.blocks import ParameterSpan, norm
     from sparkdl.optim.clip import Clip, clip_by_norm, clip_by_value
     from sparkdl.optim.layerwise import LAMB, LARS

@@ -9,9 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Segment
 from sparkdl.compiled import dispatch_to
-from sparkdl.optim.base import Segment
 
 NORM_COLUMNS = 128  # a norm adds element i to partial sum i % NORM_COLUMNS, an order that SIMD code can reproduce
 BLOCK = 32768  # elements; a block's weights, gradient, two state vectors and scratch fit the L2 cache

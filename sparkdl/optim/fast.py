@@ -12,7 +12,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Index1, Real, Real1, inline, kernel_without_fastmath, supports_dtypes
+from sparkdl.compiled import Index1, Real1, inline, supports_dtypes
+from sparkdl.compiled.kernels import Double1, Real, kernel_without_fastmath
 from sparkdl.compiled.simd import get_pointer, prefer_widest_vectors, prefetch
 from sparkdl.optim.adam import Adam, AdamW
 from sparkdl.optim.base import State

@@ -12,10 +12,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Segment
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import POSITIVE, check_fields
-from sparkdl.optim.base import Optimizer, Segment, State
+from sparkdl.optim.base import Optimizer, State
 from sparkdl.optim.rule import ElementwiseRule, ParameterGroups, decay_and_update_weights, increment_step
 from sparkdl.optim.schedules import Schedule
 

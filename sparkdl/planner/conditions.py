@@ -6,7 +6,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
 
-from sparkdl.config import Config, MeasuredNetworkSpeeds, load_network_speeds
+from sparkdl.config import Config
+from sparkdl.config.load import load_network_speeds
+from sparkdl.config.sections import MeasuredNetworkSpeeds
 from sparkdl.planner._sparse_updates import resolve_embedding_updates
 from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_step_time_by_batch_size
 from sparkdl.train import FitSpec

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import ShardFileInfo, ShardHandle, ShardReader
+from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.reader import Batch
-from sparkdl.data.shards.shard import Decode
+from sparkdl.data.shards.shard import Decode, ShardFileInfo
 from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Ctx, Sequential
@@ -22,8 +22,9 @@ from sparkdl.nn.layout import Layout
 from sparkdl.planner._sparse_updates import estimate_working_set
 from sparkdl.resources import BASE_BYTES
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import FitSpec, Profile, ShardWorker, StepVector, TrainState
+from sparkdl.train import FitSpec, ShardWorker, StepVector, TrainState
 from sparkdl.train.footprint import count_worker_vectors
+from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.exchange import StepGradient
 from sparkdl.train.step import allocator as memory
 

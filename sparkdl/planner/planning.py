@@ -15,10 +15,10 @@ from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.workload import estimate_start_s
 from sparkdl.backends.base import TaskSlots, count_hosts
 from sparkdl.config import Config, load
-from sparkdl.data import DataSpec
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import ArrowStream
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.constraints import drop_conflicting_defaults
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -32,11 +32,13 @@ from sparkdl.planner.spark import get_session, measure_cluster
 from sparkdl.planner.stages import MODE, PipelineSplitEstimate, simulate_pipeline_splits
 from sparkdl.planner.task import _ConfiguredFit, _describe_fit
 from sparkdl.resources import BASE_BYTES, available_cpus
-from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
+from sparkdl.strategies import ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
+from sparkdl.strategies.registry import STRATEGIES
 from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import get_traits
-from sparkdl.train import FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.config import Training
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

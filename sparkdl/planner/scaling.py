@@ -11,22 +11,19 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._text import format_table
-from sparkdl.config import Config, SimulateConfig
+from sparkdl.config import Config
+from sparkdl.config.sections import SimulateConfig
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.planner._sparse_updates import estimate_working_set, resolve_embedding_updates
 from sparkdl.planner.conditions import ClusterProfile, build_cluster_profile_from_config
 from sparkdl.planner.local_step import StepTime
 from sparkdl.planner.task import build_benchmark_fit_spec
-from sparkdl.simulate import (
-    Cluster,
-    ComputePerUpdate,
-    SimulatedAllReduce,
-    SimulatedDriverAggregation,
-    SimulatedServers,
-    SimulatedStrategy,
-    SimulationReport,
-    simulate,
-)
+from sparkdl.simulate import SimulatedStrategy
+from sparkdl.simulate.base import ComputePerUpdate
+from sparkdl.simulate.cluster import Cluster
+from sparkdl.simulate.run import SimulationReport, simulate
+from sparkdl.simulate.server import SimulatedServers
+from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedDriverAggregation
 from sparkdl.strategies import ModelParallel, Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec

@@ -12,7 +12,8 @@ from pyspark.sql import SparkSession
 from sparkdl.backends.rendezvous import select_interface_toward_driver
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
-from sparkdl.config import Config, MeasuredNetworkSpeeds, NetworkLinkConfig
+from sparkdl.config import Config
+from sparkdl.config.sections import MeasuredNetworkSpeeds, NetworkLinkConfig
 from sparkdl.data.source.opening import open_source
 from sparkdl.doctor.checks import find_min_task_memory
 from sparkdl.doctor.network import NetworkProbeResult

@@ -14,8 +14,10 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
-from sparkdl.data import DataInfo, DataSpec, Preprocess
+from sparkdl.data import DataInfo
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.defaults.sources import USER, Decision
 from sparkdl.errors import ConfigError, DataError

@@ -24,6 +24,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
+from sparkdl.nn.codec import decode_layer
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.preparation import Preparation
@@ -419,7 +420,7 @@ class Encoder:
         try:
             record = json.loads(tensors["description"].tobytes())
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
-            net: Any = nn.decode_layer(record["net"])
+            net: Any = decode_layer(record["net"])
             settings = record["processor"]
             processor = (
                 ImageProcessor._from_record(settings) if isinstance(net, ImageEncoder) else Tokenizer(**settings)

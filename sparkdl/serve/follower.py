@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.credentials import redact_text
 from sparkdl.errors import DataError
 from sparkdl.serve.board import Board, VersionState

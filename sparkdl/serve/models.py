@@ -13,10 +13,10 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from sparkdl.api import TrainedModel
 from sparkdl.api.inference.image_requests import decode_base64_images
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, MissingDependencyError, SparkdlError

@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.comm.compress import Segment
+from sparkdl._typing import Array, Segment
 from sparkdl.fields import check_fields
 from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 

@@ -15,8 +15,10 @@ from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import is_small_vector
 from sparkdl.comm.collectives import SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, choose_best_segment_bytes, shared_memory_allreduce_cost
-from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, rabenseifner_schedule, recursive_doubling_schedule
+from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
+from sparkdl.comm.schedules.halving import rabenseifner_schedule, recursive_doubling_schedule
+from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.core.interfaces import ScheduleStep
 from sparkdl.errors import InvalidValueError

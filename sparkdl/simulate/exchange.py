@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.schedules import chunk_bounds
 from sparkdl.comm.schedules.bruck import choose_allgather
 from sparkdl.core.interfaces import Recv, ScheduleStep, Send
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.simulate.base import RawSimulationResult, SimulationInputs
 from sparkdl.simulate.collective import AllreduceSimulator, CollectiveScheduleSimulator, CollectiveSimulator
 

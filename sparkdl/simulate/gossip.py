@@ -9,8 +9,9 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.gossip import BipartitePairing, Ring, Topology
-from sparkdl.comm.schedules import tree_broadcast
+from sparkdl.comm.gossip import Ring, Topology
+from sparkdl.comm.gossip.pairwise import BipartitePairing
+from sparkdl.comm.schedules.tree import tree_broadcast
 from sparkdl.fields import COUNT, NATURAL, POSITIVE
 from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.collective import CollectiveScheduleSimulator

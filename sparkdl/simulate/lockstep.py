@@ -13,9 +13,10 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
+from sparkdl.comm.schedules.ring import segmented_ring_schedule
 from sparkdl.core.interfaces import ScheduleStep
+from sparkdl.core.ring_allreduce import ring_schedule
 from sparkdl.simulate.cluster import Cluster
 
 ROTATIONAL: tuple[CollectiveSchedule, ...] = (ring_schedule, segmented_ring_schedule)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.comm.compress import Segment
+from sparkdl._typing import Segment
 from sparkdl.simulate.base import SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 
@@ -84,7 +84,7 @@ def simulate(
         The throughput and staleness.
 
     Example:
-        >>> from sparkdl.simulate import SimulatedAllReduce
+        >>> from sparkdl.simulate.synchronous import SimulatedAllReduce
         >>> report = simulate(SimulatedAllReduce(), Cluster(workers=8), ComputeTimeModel(seconds=1.0), nbytes=100e6)
         >>> round(report.throughput.efficiency, 2)
         0.87

@@ -7,7 +7,7 @@ from sparkdl.lazy import export_lazily
 if TYPE_CHECKING:
     from sparkdl.strategies.allreduce.strategy import AllReduce
     from sparkdl.strategies.auto import Auto
-    from sparkdl.strategies.averaging import ModelAveraging
+    from sparkdl.strategies.averaging.strategy import ModelAveraging
     from sparkdl.strategies.base import Strategy
     from sparkdl.strategies.compatibility import (
         build_shard_placement_function,
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
         check_virtual_workers,
     )
     from sparkdl.strategies.distbelief import DistBelief
-    from sparkdl.strategies.gossip import Gossip
+    from sparkdl.strategies.gossip.strategy import Gossip
     from sparkdl.strategies.hogwild import Hogwild
     from sparkdl.strategies.lbfgs.strategy import LBFGS
-    from sparkdl.strategies.model_parallel import ModelParallel
+    from sparkdl.strategies.model_parallel.strategy import ModelParallel
     from sparkdl.strategies.multi_site.strategy import MultiSite
-    from sparkdl.strategies.parameter_server import ParameterServer
+    from sparkdl.strategies.parameter_server.strategy import ParameterServer
     from sparkdl.strategies.peer import PeerStrategy
     from sparkdl.strategies.registry import SHORT_NAMES as SHORT_NAMES
     from sparkdl.strategies.registry import STRATEGIES

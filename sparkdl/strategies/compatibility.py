@@ -21,7 +21,8 @@ from sparkdl.optim import Muon, Optimizer
 from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.traits import get_traits
-from sparkdl.train import FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

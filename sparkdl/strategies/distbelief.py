@@ -15,12 +15,12 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.fields import NATURAL
-from sparkdl.strategies.model_parallel import ModelParallel
 from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner
-from sparkdl.strategies.parameter_server import ParameterServer
+from sparkdl.strategies.model_parallel.strategy import ModelParallel
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
+from sparkdl.strategies.parameter_server.strategy import ParameterServer
 from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import PartialResult, StepResult, StepStats, StepVector

@@ -19,7 +19,8 @@ from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps, all
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.errors import ConfigError
-from sparkdl.simulate import SimulatedHogwild, SimulatedStrategy
+from sparkdl.simulate import SimulatedStrategy
+from sparkdl.simulate.hogwild import SimulatedHogwild
 from sparkdl.strategies._core_steps import ReducerSteps
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits

@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import cast
 
 from sparkdl.optim import Muon, WarmUp
-from sparkdl.train import Callback, EarlyStopping, FitSpec
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import Callback, EarlyStopping
 
 
 def grow_batches(task: FitSpec, replicas: int, *, adds_epochs: bool = True) -> FitSpec:

@@ -31,21 +31,13 @@ from sparkdl.strategies._resizing import train_through_driver
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.traits import StrategyTraits
-from sparkdl.train import (
-    EmbeddingWorkingSet,
-    FitSpec,
-    PartialResult,
-    ShardWorker,
-    StepResult,
-    StepRunner,
-    StepVector,
-    TrainingLoop,
-    get_cached_shard_worker,
-)
+from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepRunner, StepVector, TrainingLoop
 from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import StepGradient
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import negatives
+from sparkdl.train.step.gradient import get_cached_shard_worker
 from sparkdl.train.step.relay import RowRelay, read_block, receive_rows
 
 log = logging.getLogger(__name__)
@@ -87,7 +79,9 @@ class TreeAggregate(Strategy):
         return StrategyTraits(is_resizable=True, suits_large_batches=True, exchange="driver", balances_tokens=True)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
+        from sparkdl.simulate.synchronous import SimulatedDriverAggregation
+
+        return SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         with loop.manage_fit_lifecycle():

@@ -11,9 +11,9 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo
 from sparkdl.limits import check_memory
-from sparkdl.nn import AsinhScaled, Layer, Loss, MemberMean, Model, unwrap_loss
+from sparkdl.nn import AsinhScaled, Layer, Loss, MemberMean, Model
 from sparkdl.nn.losses.regression import Quantile
-from sparkdl.nn.losses.standardized import replace_innermost_loss
+from sparkdl.nn.losses.standardized import replace_innermost_loss, unwrap_loss
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
 from sparkdl.train import Metric

@@ -6,7 +6,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo
-from sparkdl.nn import MAE, MSE, Loss, unwrap_loss
+from sparkdl.nn import MAE, MSE, Loss
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks._quantile import compute_weighted_quantiles
 from sparkdl.tasks.base import Task
 from sparkdl.train.metrics import MeanSquaredError

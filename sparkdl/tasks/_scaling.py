@@ -9,7 +9,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo
-from sparkdl.nn import MAE, AsinhScaled, Loss, MemberMean, Quantile, adapt_to_target_scale, unwrap_loss
+from sparkdl.nn import MAE, AsinhScaled, Loss, MemberMean, Quantile
+from sparkdl.nn.losses.standardized import adapt_to_target_scale, unwrap_loss
 
 log = logging.getLogger(__name__)
 

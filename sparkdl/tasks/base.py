@@ -12,16 +12,23 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import GraphLoss, Layer, Loss, Quantile, Reduce, has_affine_output, unwrap_loss
+from sparkdl.nn import GraphLoss, Layer, Loss, Quantile, Reduce
 from sparkdl.nn.losses.basic import ElementwiseLoss
-from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
+from sparkdl.nn.losses.standardized import (
+    count_required_outputs,
+    has_affine_output,
+    supports_standardized_targets,
+    unwrap_loss,
+)
 from sparkdl.tasks._scaling import scale_targets
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_residuals
 from sparkdl.tasks.decoders import Decoder, ValueDecoder, name_targets
 from sparkdl.tasks.lifecycle import TaskLifecycle
-from sparkdl.train import Metric, default_metrics
+from sparkdl.train import Metric
+from sparkdl.train.metrics.metric_set import default_metrics
 
 MAX_PRIOR_OUTPUT = 8.0  # a logit, or a number of standard deviations
 BISECTIONS = 16

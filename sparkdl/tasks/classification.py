@@ -10,9 +10,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, LabelMap
+from sparkdl.data import DataInfo
+from sparkdl.data.labels import LabelMap
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
-from sparkdl.nn import Focal, Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import Focal, Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 
 DOUBLE_LIST = pa.list_(pa.field("element", pa.float64(), nullable=False))

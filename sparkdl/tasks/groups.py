@@ -15,7 +15,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
@@ -23,6 +22,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string_a
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.names import select_sources
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow, to_arrow_schema
 

@@ -13,12 +13,13 @@ import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
-from sparkdl.data import DataFiles, DataInfo, DataSpec
+from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.values import BOOLEAN, MISSING_MARKERS, PLAIN, parse_values
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.limits import check_memory
 from sparkdl.nn import Layer, Loss

@@ -9,8 +9,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data import DataInfo, DataSpec, Preprocess, resolve_column_storage
+from sparkdl.data import DataInfo
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import labeled_batch_to_arrays
+from sparkdl.data.spec import DataSpec
 from sparkdl.tasks.base import Task
 
 FEATURE = "__sparkdl_feature"  # a placeholder, because the converter of labeled rows needs one

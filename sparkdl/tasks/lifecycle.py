@@ -12,11 +12,12 @@ import pyarrow as pa
 from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
-from sparkdl.data import DataFiles, DataInfo, DataSpec, PaddedTensor
+from sparkdl.data import DataFiles, DataInfo, PaddedTensor
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.options import ReaderOptions
 from sparkdl.data.names import select_fields
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Model

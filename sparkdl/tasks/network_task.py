@@ -9,12 +9,15 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.tasks.base import Task
-from sparkdl.train import Callback, Metric, Training
+from sparkdl.train import Metric
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 
 BASELINE_PREFIX = "baseline_"  # of a metric that measures the task's baseline instead of the network
 

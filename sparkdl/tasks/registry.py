@@ -6,7 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sparkdl._text import format_suggestion
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import FunctionLoss, GraphLoss, InBatchContrastive, Loss

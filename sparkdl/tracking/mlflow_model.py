@@ -14,7 +14,7 @@ from importlib import metadata, resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.api import TrainedModel, load
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.credentials import redact_text
 from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.errors import ConfigError, require_package

@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
 from sparkdl.api.inference.image_requests import decode_base64_images, reject_image_paths
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, match_rows
 from sparkdl.api.inference.named_outputs import predict_named_outputs
@@ -23,6 +22,7 @@ from sparkdl.api.inference.session_zone import (
     list_columns_with_time_zone,
     restore_session_time_zone,
 )
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import read_rows
 from sparkdl.data.io.arrow import VECTOR_FIELDS
 from sparkdl.data.io.image_files import list_image_columns

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import IncompleteError, InvalidValueError
 from sparkdl.tracking.background import BackgroundQueue
 from sparkdl.tracking.mlflow_model import build_connection_error, create_client, ensure_experiment, upload_model
 from sparkdl.tracking.trackers import Tracker
-from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.base import Logs
+from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.train.state import TrainState
 
 log = logging.getLogger(__name__)

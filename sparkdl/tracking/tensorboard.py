@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, require_package, reraise_as
 from sparkdl.tracking.trackers import Tracker

@@ -6,8 +6,8 @@ from abc import abstractmethod
 from collections.abc import Mapping
 from typing import Any
 
-from sparkdl.api import TrainedModel
-from sparkdl.train import Callback
+from sparkdl.api.model import TrainedModel
+from sparkdl.train.callbacks.base import Callback
 
 
 class Tracker(Callback):

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from sparkdl.train.history import History
     from sparkdl.train.interrupt import INTERRUPTED, OnInterrupt, propagate_signal
     from sparkdl.train.loop import TrainingLoop
-    from sparkdl.train.metrics import METRICS, Metric, MetricSet, default_metrics
+    from sparkdl.train.metrics import Metric
+    from sparkdl.train.metrics.metric_set import METRICS, MetricSet, default_metrics
     from sparkdl.train.profiling.profile import Profile
     from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
     from sparkdl.train.state import TrainState

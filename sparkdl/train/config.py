@@ -8,9 +8,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal, cast
 
-from sparkdl.codec import ClassRegistry, Schema
+from sparkdl.codec.schema import ClassRegistry, Schema
 from sparkdl.compiled.precision import Precision
-from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
+from sparkdl.data import DataInfo
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
@@ -31,7 +33,7 @@ from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
 from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.train.matrices import bind_to_model
-from sparkdl.train.metrics import MetricSet
+from sparkdl.train.metrics.metric_set import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.train.step.divisor import Divisor, has_class_weights

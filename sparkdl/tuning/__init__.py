@@ -6,19 +6,12 @@ from sparkdl.lazy import export_lazily
 from sparkdl.tuning.search import search
 
 if TYPE_CHECKING:
-    from sparkdl.samplers import (
-        Evolution,
-        GridSearch,
-        Integers,
-        LogIntegers,
-        LogUniform,
-        OneOf,
-        OptunaSearch,
-        PopulationBased,
-        RandomSearch,
-        SuccessiveHalving,
-        Uniform,
-    )
+    from sparkdl.samplers.evolution import Evolution
+    from sparkdl.samplers.halving import SuccessiveHalving
+    from sparkdl.samplers.independent import GridSearch, RandomSearch
+    from sparkdl.samplers.optuna_search import OptunaSearch
+    from sparkdl.samplers.population import PopulationBased
+    from sparkdl.samplers.space import Integers, LogIntegers, LogUniform, OneOf, Uniform
     from sparkdl.tuning.distillation import DistillationResult, distill
     from sparkdl.tuning.ensembles import ensemble
     from sparkdl.tuning.results import SearchResult

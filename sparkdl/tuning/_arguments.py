@@ -15,12 +15,13 @@ from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import resolve_loss
 from sparkdl.backends import LocalBackend
-from sparkdl.config import ModelConfig, TuneConfig
+from sparkdl.config.choices import ModelConfig
+from sparkdl.config.sections import TuneConfig
 from sparkdl.config.settings import get_revision
 from sparkdl.defaults.version_choice import apply_search_version
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
-from sparkdl.samplers import Evolution
+from sparkdl.samplers.evolution import Evolution
 from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task

@@ -11,7 +11,7 @@ from typing import Any
 from sparkdl._typing import Label
 from sparkdl.api.torch.modules import Adapted, find_factory, import_network_and_loss
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.nn.torch_types import is_torch_module
 
 

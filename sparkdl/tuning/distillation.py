@@ -21,14 +21,17 @@ from sparkdl.api.training.recipes.selection import require_support
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import Build, FitSettings, resolve_training_options
 from sparkdl.api.training.verdict import warn_of_seen_validation_rows
-from sparkdl.data import DataInfo, DataSpec, Text
+from sparkdl.data import DataInfo, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spark.snapshots import cache_rows
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import Layer, unwrap_loss
-from sparkdl.strategies import Strategy, check_compatibility
+from sparkdl.nn import Layer
+from sparkdl.nn.losses.standardized import unwrap_loss
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.tasks.registry import choose_task
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 from sparkdl.train.interrupt import propagate_stop
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning._teacher_labels import WEIGHT, add_predictions, lacks_labels, open_rows, soften_labels

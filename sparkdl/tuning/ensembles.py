@@ -13,10 +13,12 @@ from sparkdl import nn
 from sparkdl._typing import Array, Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.recipes.selection import require_support
-from sparkdl.data import DataInfo, Preprocess
+from sparkdl.data import DataInfo
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import TargetScalingLoss
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks import Task
 from sparkdl.train import History
 
@@ -41,7 +43,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     first = models[0]
     require_support(first._task, "ensembles")
     losses = [_unwrap_ensemble_loss(model.model.loss) for model in models]
-    plain = [nn.unwrap_loss(loss) for loss in losses]
+    plain = [unwrap_loss(loss) for loss in losses]
     for i, model in enumerate(models):
         if not have_same_data_encoding(model.data, first.data) or type(plain[i]) is not type(plain[0]):
             raise ConfigError(

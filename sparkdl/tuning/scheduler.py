@@ -11,10 +11,10 @@ from typing import Any
 from sparkdl._stopping import get_stop_request
 from sparkdl.credentials import redact_text
 from sparkdl.errors import TrainingError
-from sparkdl.samplers import FinishedTrial, NextTrial, Trial
-from sparkdl.train import INTERRUPTED
+from sparkdl.samplers import FinishedTrial, Trial
+from sparkdl.samplers.base import NextTrial
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
-from sparkdl.train.interrupt import stop_on_interrupt
+from sparkdl.train.interrupt import INTERRUPTED, stop_on_interrupt
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, rank_trials_by_best_record
 from sparkdl.tuning.slots import TrialExecutor
 from sparkdl.tuning.trial_job import TrialOutcome

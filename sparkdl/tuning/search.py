@@ -35,18 +35,23 @@ from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
+from sparkdl.config.choices import ModelConfig
+from sparkdl.config.load import convert_argument_to_config
+from sparkdl.config.sections import TuneConfig
 from sparkdl.config.settings import REVISION, flatten_settings, get_revision
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.io.warnings import inherit_logged_warnings, warn_once
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import Inference
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
 from sparkdl.resources import available_cpus
-from sparkdl.samplers import Distribution, GridSearch, Sampler, Space, Trial
+from sparkdl.samplers import Sampler, Trial
+from sparkdl.samplers.independent import GridSearch
+from sparkdl.samplers.space import Distribution, Space
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.supervision import create_job_thread
 from sparkdl.storage.encryption import open_temporary_files
@@ -54,11 +59,12 @@ from sparkdl.storage.location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.train import History, OnInterrupt, Training
+from sparkdl.train import History
 from sparkdl.train.callbacks.monitor import MonitorMode, require_known_direction
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
-from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
+from sparkdl.train.config import Training
+from sparkdl.train.interrupt import OnInterrupt, propagate_stop, stop_on_interrupt
 from sparkdl.tuning._arguments import resolve_search, share_version
 from sparkdl.tuning._limits import OVER_LIMIT, SizeLimits
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding

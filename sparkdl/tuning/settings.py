@@ -24,22 +24,27 @@ from sparkdl.api.training.settings import (
     resolve_metrics,
     resolve_training_options,
 )
-from sparkdl.codec import ConfigLocation
-from sparkdl.config import SCHEMA, Config, ModelConfig, TrainingConfig, apply_overrides
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.config import Config, apply_overrides
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import find_keys_defining_network, get_parameter_defaults
+from sparkdl.config.choices import SCHEMA, ModelConfig, find_keys_defining_network, get_parameter_defaults
+from sparkdl.config.sections import TrainingConfig
 from sparkdl.config.settings import Settings, flatten_settings
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
-from sparkdl.samplers import Space, Values
+from sparkdl.samplers.base import Values
+from sparkdl.samplers.space import Space
 from sparkdl.strategies import Auto, Strategy
 from sparkdl.tasks import Task
 from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.registry import choose_task, describe_histories
-from sparkdl.train import Callback, Metric, Training
+from sparkdl.train import Metric
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 from sparkdl.tuning._modules import ModuleCache
 
 

@@ -14,7 +14,8 @@ from sparkdl.api.training.dataset import add_statistics, open_examples
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import DataSpec, Placement
+from sparkdl.data import Placement
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import Inference
 from sparkdl.tasks.registry import choose_task
 

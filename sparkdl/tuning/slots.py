@@ -15,9 +15,11 @@ from pyspark import cloudpickle
 
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.processes import new_process
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import TrainingError
-from sparkdl.train import INTERRUPTED, Callback, TrainState
+from sparkdl.train import TrainState
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 

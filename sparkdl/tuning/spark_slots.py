@@ -18,9 +18,13 @@ from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.backends.spark.watchdog import JobTracker
-from sparkdl.data import DataSpec, LocalShards, ShardFileInfo, ShardHandle
-from sparkdl.data.shards.shard import open_shard_file
-from sparkdl.data.spark.materialize import SparkShards, exclude_modules_from_gc, resolve_scratch_folder
+from sparkdl.data import ShardHandle
+from sparkdl.data.shards.local import LocalShards
+from sparkdl.data.shards.shard import ShardFileInfo, open_shard_file
+from sparkdl.data.spark._writing import resolve_scratch_folder
+from sparkdl.data.spark.handles import exclude_modules_from_gc
+from sparkdl.data.spark.materialize import SparkShards
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.storage.files import make_temporary_path

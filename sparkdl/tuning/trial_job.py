@@ -19,13 +19,16 @@ from sparkdl.api.training.memory import check_training_memory
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
-from sparkdl.data.spark.materialize import resolve_scratch_folder
+from sparkdl.data.spark._writing import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.storage.encryption import open_temporary_files
 from sparkdl.storage.files import Files
-from sparkdl.strategies import Strategy, build_shard_placement_function
-from sparkdl.train import BestModel, Callback, CheckpointManager, FitSpec, TrainState
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.compatibility import build_shard_placement_function
+from sparkdl.train import FitSpec, TrainState
+from sparkdl.train.callbacks.base import BestModel, Callback
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
+from sparkdl.train.checkpoint.writer import CheckpointManager
 
 StateFiles = Mapping[str, bytes]  # the files of a checkpoint, by their names in its folder
 

@@ -28,23 +28,27 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import UNNAMED
 from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends import LocalBackend, TaskSlots
-from sparkdl.codec import NotSerializableError
-from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
+from sparkdl.codec.schema import NotSerializableError
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import BRIEF_SCHEMA
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.config.choices import BRIEF_SCHEMA, SCHEMA, ModelConfig
+from sparkdl.config.sections import TuneConfig
+from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
-from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
+from sparkdl.samplers import SearchProblem, Trial
+from sparkdl.samplers.base import Values
+from sparkdl.samplers.evolution import Evolution
 from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import find_named_task
-from sparkdl.train import BestModel, FitSpec, History, Metric
+from sparkdl.train import FitSpec, History, Metric
+from sparkdl.train.callbacks.base import BestModel
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning._limits import OVER_LIMIT, UNITS, SizeLimits
 from sparkdl.tuning.settings import TrialSettings

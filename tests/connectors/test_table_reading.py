@@ -6,11 +6,11 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.config import LakeConfig
+from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataFiles, read_path
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.sources import open_source
+from sparkdl.lake.sources.factory import open_source
 from tests.support.commands import require_success, run_command
 from tests.support.connectors import ALLOW_CODE, ROWS
 

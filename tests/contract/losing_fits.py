@@ -8,8 +8,9 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import functions as F
 
+from sparkdl import DataSpec
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data import DataSpec, Placement
+from sparkdl.data import Placement
 from sparkdl.data.spark import _writing, parallelism
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError

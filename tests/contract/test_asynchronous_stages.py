@@ -16,8 +16,7 @@ from test_averaging_contract import BATCH, EPOCHS, LR, minibatches, train
 from test_model_parallel import Watched
 from test_peer_contract import Does, Interrupted
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel
+from sparkdl import CheckpointPlan, TrainedModel, nn
 from sparkdl.errors import ConfigError
 from sparkdl.optim import SGD, Adam, Clip
 from sparkdl.strategies import ModelParallel, TreeAggregate

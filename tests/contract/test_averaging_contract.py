@@ -11,14 +11,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
+from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.comm.compress import OneBit, TopK
-from sparkdl.data import BatchPlan, DataSpec, LabelMap, ShardReader, write_local_shards
+from sparkdl.data import ShardReader
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.errors import ConfigError
 from sparkdl.optim import BMUF, SGD, Adam, DiLoCo, Elastic, SlowMo
 from sparkdl.strategies import AllReduce, ModelAveraging
-from sparkdl.train import Callback, Training, TrainState
+from sparkdl.train import TrainState
 from tests.catalogue import workers_of
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand

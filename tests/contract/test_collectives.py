@@ -9,7 +9,7 @@ import time
 import numpy as np
 import pytest
 
-from sparkdl.comm import CommError, MessageMismatch, in_process_group
+from sparkdl.comm import CommError, in_process_group
 from sparkdl.comm.collectives import (
     ALLREDUCE_ALGORITHMS,
     allgather,
@@ -30,8 +30,11 @@ from sparkdl.comm.collectives import (
     star_allreduce,
     tree_allreduce,
 )
-from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, chunk_bounds
+from sparkdl.comm.schedules import ALLREDUCE
+from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.topology import RankPlacement
+from sparkdl.comm.transport.errors import MessageMismatch
+from sparkdl.core.ring_allreduce import chunk_bounds
 from tests.catalogue import COLLECTIVES
 from tests.contract.rotation import in_rotation
 from tests.support.case_groups import within

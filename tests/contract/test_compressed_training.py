@@ -10,14 +10,15 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
+from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.comm.compress import DGC, OneBit, RandomK, TopK
-from sparkdl.data import BatchPlan, DataSpec, ShardReader, write_local_shards
+from sparkdl.data import ShardReader
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.nn.losses.basic import ElementwiseLoss
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
-from sparkdl.train import Callback, Training, TrainState
+from sparkdl.train import TrainState
 from tests.catalogue import COMPRESSORS
 from tests.contract.rotation import in_rotation
 from tests.support.reference import Array, blobs, mlp

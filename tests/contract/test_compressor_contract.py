@@ -12,7 +12,9 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import compress
-from sparkdl.comm.compress import Compressor, compressed_allreduce, create_message_rng
+from sparkdl.comm.compress import Compressor
+from sparkdl.comm.compress.exchange import compressed_allreduce, create_message_rng
+from sparkdl.comm.compress.traffic import estimate_compression_traffic
 from tests.catalogue import COMPRESSORS, CompressorCase
 from tests.support.case_groups import within
 from tests.support.ranks import group, run
@@ -345,7 +347,7 @@ def test_traffic_is_as_predicted(case: CompressorCase, size: int) -> None:
     if isinstance(c, compress.Threshold) or getattr(c, "warm_up", 0):
         return  # the message size depends on the values
     _, _, traffic = run_allreduces(case, size, 2, COUNT)
-    predicted = compress.estimate_compression_traffic(c, COUNT, 8, size, SEGMENTS)
+    predicted = estimate_compression_traffic(c, COUNT, 8, size, SEGMENTS)
     for of_rank in traffic:
         for step in of_rank:
             assert step.dense == int(predicted.dense)

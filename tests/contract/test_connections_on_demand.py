@@ -9,21 +9,13 @@ from contextlib import ExitStack, contextmanager
 import numpy as np
 import pytest
 
-from sparkdl.comm import (
-    AllReducer,
-    PeerAborted,
-    RendezvousError,
-    Transport,
-    allgatherv,
-    alltoallv,
-    barrier,
-    broadcast,
-    connect,
-    rendezvous,
-    shared_memory_allreduce,
-)
+from sparkdl.comm import Transport, barrier, broadcast, rendezvous
 from sparkdl.comm.checker import check_allgather
+from sparkdl.comm.chooser import AllReducer
+from sparkdl.comm.collectives import allgatherv, alltoallv, shared_memory_allreduce
+from sparkdl.comm.rendezvous import connect
 from sparkdl.comm.schedules.bruck import BruckAllgather
+from sparkdl.comm.transport.errors import PeerAborted, RendezvousError
 from sparkdl.distributed.context import gather_rank_state
 from tests.contract.rotation import in_rotation
 from tests.support.ranks import SECRET, nothing_kept, on_ranks, options_of, run, thread_allgather

@@ -11,13 +11,11 @@ import pytest
 from test_averaging_contract import SPEC, Interrupted, train
 from test_free_contract import Fails, Slow, StopAt
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan
-from sparkdl.data import DataSpec
+from sparkdl import Callback, CheckpointPlan, DataSpec, nn
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ParameterServer
-from sparkdl.train import Callback, TrainState
+from sparkdl.train import TrainState
 from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, lasting_threads, mlp
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from test_averaging_contract import train
 
-from sparkdl import nn
+from sparkdl import Callback, nn
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
@@ -18,7 +18,6 @@ from sparkdl.strategies.parameter_server.factors import (
     LowRankGradientCodec,
     align_bounds_to_rows,
 )
-from sparkdl.train import Callback
 from tests.catalogue import LAYERS
 from tests.contract.rotation import in_rotation
 from tests.support.case_groups import within

@@ -15,13 +15,11 @@ import pyarrow as pa
 import pytest
 from test_averaging_contract import Interrupted, train
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, fit
-from sparkdl.data import DataSpec
+from sparkdl import Callback, CheckpointPlan, DataSpec, Training, fit, nn
 from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, TreeAggregate
-from sparkdl.train import Callback, Training, TrainState
+from sparkdl.train import TrainState
 from tests.catalogue import FREE, StrategyCase
 from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, lasting_threads, mlp

@@ -17,12 +17,10 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim
-from sparkdl.api import CheckpointPlan
+from sparkdl import CheckpointPlan, EarlyStopping, Training, nn, optim
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import ModelAveraging, TreeAggregate
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
-from sparkdl.train import EarlyStopping, Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.support.draws import draw_cases
 from tests.support.reference import blobs, mlp

@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.comm import CommError, PeerAborted, Transport
+from sparkdl.comm import CommError, Transport
+from sparkdl.comm.transport.errors import PeerAborted
 from sparkdl.comm.transport.wake_event import WakeEvent
 from tests.support.ranks import KINDS, SOON_S, group
 

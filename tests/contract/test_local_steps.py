@@ -13,19 +13,20 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim
+from sparkdl import Callback, nn, optim
 from sparkdl.backends import LocalBackend
+from sparkdl.codec.location import ConfigLocation
 from sparkdl.comm import in_process_group
 from sparkdl.comm.gossip import Full, Ring
 from sparkdl.comm.transport.in_process import InProcessTransport
-from sparkdl.config import SCHEMA
+from sparkdl.config.choices import SCHEMA
 from sparkdl.core.gossip import Peers
 from sparkdl.data import ShardReader
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, MultiSite, ParameterServer, Strategy
 from sparkdl.strategies._local_steps import adapt_to_replicas, derive_period
 from sparkdl.strategies.gossip._replica import Replica
-from sparkdl.train import Callback, TrainState
+from sparkdl.train import TrainState
 from sparkdl.train.sparse import embedding_tables
 from tests.support.reference import blobs
 
@@ -358,7 +359,7 @@ def test_only_omitted_options_of_a_new_model_are_derived():
 
 def test_omitted_options_stay_omitted_in_a_stored_configuration(task):
     def store(strategy):
-        return SCHEMA.convert(Strategy, SCHEMA.dump(strategy, Strategy), sparkdl.config.ConfigLocation("test"))
+        return SCHEMA.convert(Strategy, SCHEMA.dump(strategy, Strategy), ConfigLocation("test"))
 
     derived = store(ModelAveraging(outer=optim.DiLoCo(), through="driver"))._resolve(task, 16)
     assert (derived.period, derived.optimizer_state) == (2, "average")

@@ -13,9 +13,11 @@ import pytest
 
 from sparkdl import nn
 from sparkdl._typing import Array
+from sparkdl.train import MetricSet
 from sparkdl.train import metrics as package
-from sparkdl.train.metrics import METRICS as REGISTRY
-from sparkdl.train.metrics import Metric, MetricSet, decode_metric, encode_metric
+from sparkdl.train.metrics import Metric
+from sparkdl.train.metrics.metric_set import METRICS as REGISTRY
+from sparkdl.train.metrics.metric_set import decode_metric, encode_metric
 from tests.catalogue import METRICS, MetricCase
 from tests.support.case_groups import within
 

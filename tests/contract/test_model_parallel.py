@@ -15,16 +15,14 @@ import pyarrow as pa
 import pytest
 from test_peer_contract import Interrupted
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
+from sparkdl import BestModel, CheckpointPlan, DataSpec, EarlyStopping, TrainedModel, Training, fit, load, nn
 from sparkdl.backends import TaskSlots
-from sparkdl.data import DataSpec
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies.model_parallel import choice
-from sparkdl.train import BestModel, EarlyStopping, Metric, Training
+from sparkdl.train import Metric
 from sparkdl.train.metrics import Accuracy, LogLoss, TopKAccuracy
 from tests.contract.rotation import in_rotation
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce

@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Callback, nn
 from sparkdl.optim import Muon, muon
 from sparkdl.strategies import AllReduce, ModelParallel, ParameterServer, TreeAggregate, tree_aggregate
-from sparkdl.train import Callback, divided_muon
+from sparkdl.train import divided_muon
 from sparkdl.train.matrices import bind_to_model
 from sparkdl.train.sparse import working_set
 

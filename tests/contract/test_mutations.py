@@ -17,9 +17,9 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import Training
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
-from sparkdl.train import Training
 from sparkdl.versions import tomllib
 from tests.support.draws import draw_cases
 from tests.support.reference import blobs, mlp

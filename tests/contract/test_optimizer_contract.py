@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.optim import LARS, SGD, Adadelta, AdaGrad, ElementwiseRule, Muon, Optimizer, State
-from sparkdl.optim import OPTIMIZERS as REGISTRY
+from sparkdl.optim import LARS, SGD, Adadelta, AdaGrad, ElementwiseRule, Muon, Optimizer
+from sparkdl.optim.base import State
+from sparkdl.optim.registry import OPTIMIZERS as REGISTRY
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 from tests.support.case_groups import within
 

@@ -15,18 +15,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
+from sparkdl import BestModel, Callback, CheckpointPlan, DataSpec, EarlyStopping, TrainedModel, Training, fit, nn
 from sparkdl.backends import LaunchedRank, LaunchHandle, LocalBackend, Shards
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.compress import DGC, Int8
 from sparkdl.comm.gossip import Ring
-from sparkdl.data import DataSpec
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau, Optimizer, SlowMo
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, PeerStrategy, Strategy, TreeAggregate
-from sparkdl.train import BestModel, Callback, EarlyStopping, StepResult, StopAtValue, TimeBudget, Training, TrainState
+from sparkdl.train import StepResult, StopAtValue, TimeBudget, TrainState
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 from tests.contract.rotation import in_rotation
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce

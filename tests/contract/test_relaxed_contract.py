@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from test_averaging_contract import Interrupted, train
 
-from sparkdl.api import CheckpointPlan
+from sparkdl import CheckpointPlan
 from sparkdl.comm.compress import TopK
 from sparkdl.comm.gossip import Exponential, Full, OnePeerExponential, RandomOut, Ring
 from sparkdl.errors import ConfigError

@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim, tuning
+from sparkdl import Callback, nn, optim, tuning
 from sparkdl.apps.tabular import networks
 from sparkdl.backends import LocalBackend
 from sparkdl.comm import in_process_group
@@ -28,7 +28,7 @@ from sparkdl.planner import planning
 from sparkdl.planner.scaling import ScalingEstimate
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies.gossip._replica import Replica
-from sparkdl.train import Callback, TimeBudget, TrainState
+from sparkdl.train import TimeBudget, TrainState
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 

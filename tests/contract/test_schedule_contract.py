@@ -9,8 +9,8 @@ import pickle
 
 import pytest
 
-from sparkdl.optim import SCHEDULES as REGISTRY
 from sparkdl.optim import WarmUp
+from sparkdl.optim.registry import SCHEDULES as REGISTRY
 from tests.catalogue import SCHEDULES, ScheduleCase
 from tests.support.case_groups import within
 

@@ -16,8 +16,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl import DataSpec
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.data import DataSpec, Text
+from sparkdl.data import Text
 from sparkdl.data.row_cost import RowCost
 
 pytestmark = pytest.mark.versions

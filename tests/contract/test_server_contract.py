@@ -13,13 +13,11 @@ import pytest
 from test_averaging_contract import train
 from test_free_contract import Base
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel
+from sparkdl import Callback, CheckpointPlan, TrainedModel, nn
 from sparkdl.comm.compress import Float16, PowerSGD
 from sparkdl.errors import ConfigError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, OnPlateau
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
-from sparkdl.train import Callback
 from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, mlp
 

@@ -14,8 +14,7 @@ from test_averaging_contract import train
 from test_free_contract import Fails
 from test_server_contract import Naps
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan
+from sparkdl import CheckpointPlan, nn
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer

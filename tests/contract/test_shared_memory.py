@@ -8,17 +8,7 @@ import time
 import numpy as np
 import pytest
 
-from sparkdl.comm import (
-    AllReducer,
-    CommError,
-    MessageMismatch,
-    OperationTimeout,
-    PeerLost,
-    allreduce,
-    barrier,
-    broadcast,
-    shared_memory_allreduce,
-)
+from sparkdl.comm import CommError, allreduce, barrier, broadcast
 from sparkdl.comm import arena_allreduce as shared_module
 from sparkdl.comm import rendezvous as rendezvous_module
 from sparkdl.comm.arena_allreduce import (
@@ -27,9 +17,11 @@ from sparkdl.comm.arena_allreduce import (
     group_ranks_by_shared_memory,
     is_small_vector,
 )
-from sparkdl.comm.chooser import AlgorithmChoice
+from sparkdl.comm.chooser import AlgorithmChoice, AllReducer
+from sparkdl.comm.collectives import shared_memory_allreduce
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.arena import COPIED
+from sparkdl.comm.transport.errors import MessageMismatch, OperationTimeout, PeerLost
 from tests.contract.rotation import in_rotation
 from tests.support.ranks import group, held, nothing_kept, run
 

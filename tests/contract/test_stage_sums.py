@@ -16,15 +16,13 @@ from test_compressed_training import SPEC as SUMMED
 from test_model_parallel import DEEP, assert_equal, train
 from test_peer_contract import Interrupted
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
+from sparkdl import CheckpointPlan, TrainedModel, Training, fit, nn
 from sparkdl.comm.compress import DGC, BFloat16, Compressor, Float16, OneBit, PowerSGD, RandomK, Threshold, TopK
 from sparkdl.distributed.reduce.overlap import ReductionThread
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.initializers import Zeros
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
-from sparkdl.train import Training
 from tests.contract.rotation import in_rotation
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does

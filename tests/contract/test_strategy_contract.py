@@ -13,11 +13,12 @@ import pyarrow as pa
 import pytest
 
 import sparkdl.strategies
-from sparkdl import nn
-from sparkdl.api import TrainedModel, fit
-from sparkdl.data import BatchPlan, DataSpec, LabelMap, ShardReader, write_local_shards
+from sparkdl import DataSpec, TrainedModel, Training, fit, nn
+from sparkdl.data import ShardReader
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.optim import SGD
-from sparkdl.train import Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.support.draws import draw_cases
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand, tolerance

@@ -24,6 +24,7 @@ from sparkdl.lake import retrain
 from sparkdl.lake.promotion.gate import evaluate_candidate
 from sparkdl.lake.registry.store import Registry
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks import Task, register_task
 from sparkdl.tasks.registry import HISTORY_TASKS, TASKS, choose_task, get_task
 from sparkdl.tracking.mlflow_model import _list_custom_modules
@@ -88,7 +89,7 @@ def model(name):
 def test_a_fit_uses_the_loss_and_metrics_of_its_task(name, model):
     task = TASKS[name]
     assert get_task(model.data, model.model.loss) is task
-    assert type(nn.unwrap_loss(model.model.loss)) is type(task.default_loss)
+    assert type(unwrap_loss(model.model.loss)) is type(task.default_loss)
     assert model.metrics == (task.choose_metrics_for_data(model.data) or task.choose_metrics(task.default_loss))
 
 
@@ -235,7 +236,7 @@ def test_a_custom_task_on_spark_in_an_estimator_and_in_retraining(spark, tmp_pat
     df = spark.createDataFrame(rows)
     params = {"featuresCol": ["x", "z"], "labelCol": "y", "data": {"task": "rating"}, "maxIter": 2, "network": "mlp"}
     fitted = NeuralNetworkRegressor(**params).fit(df)
-    assert nn.unwrap_loss(fitted.trained.model.loss) == nn.Huber()
+    assert unwrap_loss(fitted.trained.model.loss) == nn.Huber()
     assert dict(fitted.transform(df).dtypes)["prediction"] == "bigint"
     with pytest.raises(ConfigError, match="NeuralNetworkRegressor"):
         NeuralNetworkClassifier(**params).fit(df)

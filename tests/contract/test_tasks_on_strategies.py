@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import sparkdl
-from sparkdl.strategies import STRATEGIES, Gossip, ModelAveraging
+from sparkdl.strategies import Gossip, ModelAveraging
+from sparkdl.strategies.registry import STRATEGIES
 from tests.contract.rotation import in_rotation
 from tests.support.task_cases import CASES, compute_numbers
 

@@ -10,14 +10,8 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import gossip
-from sparkdl.comm.gossip import (
-    check_ranks_agree_on_topology,
-    check_topology,
-    gossip_average,
-    mixing_matrix,
-    push_sum_average,
-    spectral_gap,
-)
+from sparkdl.comm.gossip.mixing import gossip_average, push_sum_average
+from sparkdl.comm.gossip.weights import check_ranks_agree_on_topology, check_topology, mixing_matrix, spectral_gap
 from tests.catalogue import TOPOLOGIES, TopologyCase
 from tests.support.case_groups import within
 from tests.support.ranks import group, run

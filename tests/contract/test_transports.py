@@ -11,19 +11,11 @@ from functools import partial
 import numpy as np
 import pytest
 
-from sparkdl.comm import (
-    CommError,
-    MessageMismatch,
-    OperationTimeout,
-    PeerAborted,
-    PeerLost,
-    RendezvousError,
-    Transport,
-    TransportOptions,
-    connect,
-)
+from sparkdl.comm import CommError, Transport, TransportOptions
 from sparkdl.comm import rendezvous as rendezvous_module
+from sparkdl.comm.rendezvous import connect
 from sparkdl.comm.transport import memory_sharing as sharing_module
+from sparkdl.comm.transport.errors import MessageMismatch, OperationTimeout, PeerAborted, PeerLost, RendezvousError
 from sparkdl.comm.transport.frames import DTYPES
 from sparkdl.errors import ConfigError
 from tests.contract.rotation import in_rotation

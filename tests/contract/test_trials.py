@@ -7,8 +7,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.strategies import STRATEGIES
-from sparkdl.train import BestModel
+from sparkdl import BestModel
+from sparkdl.strategies.registry import STRATEGIES
 from sparkdl.tuning import search
 from tests.support.task_cases import CASES, ENCODER, make_pairs
 

@@ -10,15 +10,14 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
+from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.comm.compress import Int8
-from sparkdl.compiled import are_kernels_enabled, use_compiled_kernels
-from sparkdl.data import DataSpec
+from sparkdl.compiled import use_compiled_kernels
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ModelParallel, Strategy, TreeAggregate
-from sparkdl.train import Callback, Training, TrainState
+from sparkdl.train import TrainState
 from sparkdl.train.deterministic.batched_pass import BatchedForwardBackward
 from sparkdl.train.deterministic.tree_sum import TreeSum, find_locally_summable_subtrees
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce

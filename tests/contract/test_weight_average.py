@@ -7,14 +7,13 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import BestModel, Callback, nn
 from sparkdl.errors import ConfigError
 from sparkdl.lake.run.optimizer_state import OptimizerState
 from sparkdl.optim import SGD, Adam
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
-from sparkdl.train import BestModel, Callback
 from sparkdl.train.checkpoint.reader import read_latest_checkpoint
 from sparkdl.train.sparse import working_set
 from sparkdl.train.weight_average import LAG, move_to_average, prepare_average, update_average

@@ -19,8 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import Callback, DataSpec, TrainedModel, Training, _security, fit, nn, optim
-from sparkdl.api import CheckpointPlan
+from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, _security, fit, nn, optim
 from sparkdl.backends import LocalBackend, ProcessBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.compress import Int8

@@ -102,7 +102,8 @@ def list_module_names():
 
 def list_config_keys(kind=None, prefix="", parents=()):
     """Yield each dotted configuration key. Keys of a named choice look like "optimizer[adam].lr"."""
-    from sparkdl.config import SCHEMA, Config
+    from sparkdl.config import Config
+    from sparkdl.config.choices import SCHEMA
     from sparkdl.config.schema import slots  # the path that all releases have
 
     kind = kind or Config

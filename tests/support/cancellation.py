@@ -3,8 +3,9 @@
 import pytest
 
 import sparkdl
+from sparkdl import Callback
 from sparkdl.errors import Cancelled
-from sparkdl.train import INTERRUPTED, Callback
+from sparkdl.train.interrupt import INTERRUPTED
 
 SPEC = sparkdl.DataSpec(["x"], "y")
 EPOCHS = 100_000  # only a cancellation ends such a fit within the tests' time limit

@@ -22,7 +22,7 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 import sparkdl
-from sparkdl import nn, optim, tuning
+from sparkdl import Callback, nn, optim, tuning
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.spark.broadcast import share_with_tasks
 from sparkdl.backends.spark.connect import jobs
@@ -32,8 +32,8 @@ from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parallelism import count_reading_tasks
 from sparkdl.errors import SparkdlError
-from sparkdl.strategies import STRATEGIES, AllReduce, ModelAveraging, ParameterServer
-from sparkdl.train import Callback
+from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
+from sparkdl.strategies.registry import STRATEGIES
 from tests.support.cancellation import check_fit_is_cancelled
 from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
 from tests.support.pretrained import GOLDEN

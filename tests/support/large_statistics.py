@@ -2,7 +2,9 @@
 
 import tempfile
 
-from sparkdl.data import DataSpec, Number, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import Number
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.spark.materialize import write_shards
 
 NUMBERS = tuple(f"x{i}" for i in range(100))

@@ -19,7 +19,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from sparkdl.comm import Transport, TransportOptions, connect, in_process_group
+from sparkdl.comm import Transport, TransportOptions, in_process_group
+from sparkdl.comm.rendezvous import connect
 from sparkdl.comm.transport.tls import load_or_generate_certificate
 from sparkdl.errors import SparkdlError
 

@@ -10,6 +10,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from sparkdl import nn
+from sparkdl.nn.codec import decode_layer, encode
 
 
 def flatten(tensors, rows):
@@ -38,7 +39,7 @@ def assert_matches_torch(module, make_inputs, dtype="float64", steps=1):
     tolerance = 1e-7 if dtype == "float64" else 5e-5
     imported = nn.from_torch(module, *make_inputs(2))
     params = nn.Model(imported, nn.MSE(), imported.in_shape).init(np.random.default_rng(0), dtype)
-    net = nn.decode_layer(json.loads(json.dumps(nn.encode(imported), allow_nan=False)))
+    net = decode_layer(json.loads(json.dumps(encode(imported), allow_nan=False)))
     assert net == imported
     model = nn.Model(net, nn.MSE(), net.in_shape)
     layout = model.layout

@@ -19,7 +19,7 @@ from sparkdl.apps.tabular import bags as _bags
 from sparkdl.apps.tabular import networks
 from sparkdl.errors import Cancelled
 from sparkdl.strategies import ParameterServer
-from sparkdl.train import INTERRUPTED
+from sparkdl.train.interrupt import INTERRUPTED
 from tests.support import failing_driver
 from tests.support.cancellation import EPOCHS, SPEC, check_fit_is_cancelled, create_rows, fit
 from tests.support.spark_processes import environment

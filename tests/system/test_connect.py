@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.data import write_local_shards
+from sparkdl.data.shards.local import write_local_shards
 from tests.support import connect_client
 from tests.support.spark_processes import FREE_CONNECT_PORT, PRELOADED_WORKERS, SMALL_QUERIES, environment
 

@@ -19,7 +19,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl import tuning
+from sparkdl import Callback, EarlyStopping, tuning
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.ml import (
     NeuralNetworkClassificationModel,
@@ -29,7 +29,6 @@ from sparkdl.ml import (
     NeuralNetworkSearch,
 )
 from sparkdl.optim import Adam
-from sparkdl.train import Callback, EarlyStopping
 from tests.support.spark_processes import ROOT
 
 SMALL = {"name": "tabular", "hidden": 8, "members": 2, "dim": 4}

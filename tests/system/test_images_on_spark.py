@@ -13,16 +13,15 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
-from sparkdl.api import TrainedModel, fit
+from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl.cli import job
 from sparkdl.config import load
-from sparkdl.data import ColorJitter, Cutout, DataSpec, Flip, RandomCrop, read_path
+from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, read_path
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Training
 
 Image = pytest.importorskip("PIL.Image")
 

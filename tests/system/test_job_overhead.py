@@ -7,9 +7,9 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
+from sparkdl import DataSpec
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
-from sparkdl.data import DataSpec
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.shuffle import shuffle_batches
 

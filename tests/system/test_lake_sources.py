@@ -13,10 +13,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.config import LakeConfig
+from sparkdl.config.retraining import LakeConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources import open_source
+from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.listing import list_files
 from sparkdl.storage.hadoop_files import HadoopFiles
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec
+from sparkdl import DataSpec
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.data.spark.files import read_files

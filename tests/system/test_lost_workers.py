@@ -16,15 +16,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl import nn
-from sparkdl.api import TrainedModel, fit
+from sparkdl import DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm.gossip import Full
 from sparkdl.compiled import use_compiled_kernels
-from sparkdl.data import DataSpec
 from sparkdl.optim import SGD
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, PeerStrategy
-from sparkdl.train import Training, TrainingLoop
+from sparkdl.train import TrainingLoop
 from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long

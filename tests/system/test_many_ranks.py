@@ -21,11 +21,11 @@ from multiprocessing import active_children
 import numpy as np
 
 from sparkdl.backends import ProcessBackend
-from sparkdl.comm import AllReducer
+from sparkdl.comm.chooser import AllReducer
 from sparkdl.errors import SparkdlError
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Callback
+from sparkdl import Callback
 from sparkdl.train.step.gradient import ShardWorker
 
 

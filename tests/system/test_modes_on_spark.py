@@ -16,7 +16,7 @@ from pyspark.sql import DataFrame, SparkSession
 from test_allreduce import QUICK, SPEC, Saboteur, assert_same, net_with, train
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Callback, nn
 from sparkdl.backends import TaskSlots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import Placement
@@ -31,7 +31,7 @@ from sparkdl.strategies import (
     PeerStrategy,
     TreeAggregate,
 )
-from sparkdl.train import Callback, TrainState
+from sparkdl.train import TrainState
 from sparkdl.versions import create_dataframe
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import blobs

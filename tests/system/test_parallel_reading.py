@@ -12,7 +12,9 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
-from sparkdl.data import DataSpec, Placement, Text, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import Placement, Text
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parallelism import count_reading_tasks, distribute_rows, distribute_scan

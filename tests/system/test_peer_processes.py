@@ -21,14 +21,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.api import TrainedModel, fit
+from sparkdl import Callback, DataSpec, TrainedModel, Training, fit
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.comm import TransportOptions
-from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ModelParallel, PeerStrategy
-from sparkdl.train import Callback, Training, TrainState
+from sparkdl.train import TrainState
 from tests.support.ranks import SOON_S
 from tests.support.reference import blobs, mlp
 
@@ -136,11 +135,11 @@ def test_error_names_the_lost_rank_if_no_restart_is_left() -> None:
 SUSPENDED = """
 import time
 from tests.support.reference import blobs, mlp
-from sparkdl.api import fit
+from sparkdl import fit
 from sparkdl.comm import TransportOptions
-from sparkdl.data import DataSpec
+from sparkdl import DataSpec
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Callback, Training
+from sparkdl import Callback, Training
 
 class Tell(Callback):
     def epoch_end(self, run, logs):

@@ -14,9 +14,10 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl import DataSpec
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
-from sparkdl.data import DataSpec, Text
+from sparkdl.data import Text
 from sparkdl.data.row_cost import RowCost
 from sparkdl.data.spark import scoring_tasks
 from sparkdl.data.spark._input_plan import explain

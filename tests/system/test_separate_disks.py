@@ -18,7 +18,7 @@ import pytest
 import sparkdl
 from sparkdl import nn, tuning
 from sparkdl.backends.spark.classic.backend import SparkBackend
-from sparkdl.data import Shard
+from sparkdl.data.shards.shard import Shard
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError
 from sparkdl.spark.executors import list_usable_executors, visit_executors

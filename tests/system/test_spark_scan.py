@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import functions as F
 
-from sparkdl.data import DataSpec
+from sparkdl import DataSpec
 from sparkdl.data.io.files import BATCH_BYTES, read_parquet_batches
 from sparkdl.data.spark import parquet_scan as spark_scan
 from sparkdl.data.spark.columns import prepare_arrow_transfer

@@ -18,19 +18,18 @@ from pyspark.ml.linalg import Vectors, VectorUDT
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
-from sparkdl.data import (
-    BatchPlan,
-    DataSpec,
-    LabelMap,
-    Shard,
-    ShardReader,
-    features_to_array,
-    resolve_column_storage,
-    write_local_shards,
-)
+from sparkdl import DataSpec
+from sparkdl.data import ShardReader
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.shards.pack import features_to_array
+from sparkdl.data.shards.shard import Shard
 from sparkdl.data.spark.columns import _find_key_hashing_to_each_partition
-from sparkdl.data.spark.materialize import resolve_dataframe_storage, summarize_error, write_shards
+from sparkdl.data.spark.materialize import resolve_dataframe_storage, write_shards
 from sparkdl.errors import ConfigError, DataError, TrainingError
+from sparkdl.spark.errors import summarize_error
 
 SPEC = DataSpec(("x",), "y", shape=(3,), valid_fraction=0.2)
 

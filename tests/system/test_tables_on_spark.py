@@ -16,16 +16,16 @@ import pytest
 from pyspark.sql import SparkSession
 
 import sparkdl
+from sparkdl import DataSpec, Training
 from sparkdl.api.sources import materialize_shards
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.cli import job
 from sparkdl.cli.predicting import read_with_training_schema
 from sparkdl.config import from_dict, load
-from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
+from sparkdl.data import Categories, Category, Number, Sequence
 from sparkdl.errors import DataError
 from sparkdl.optim import AdaGrad
 from sparkdl.strategies import AllReduce, Strategy, TreeAggregate
-from sparkdl.train import Training
 from sparkdl.versions import create_dataframe
 
 ROOT = Path(__file__).resolve().parents[2]

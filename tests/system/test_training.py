@@ -27,19 +27,17 @@ from pyspark.sql import types as T
 from test_allreduce import alive
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Callback, CheckpointPlan, DataSpec, EarlyStopping, TrainedModel, Training, fit, nn
 from sparkdl.__main__ import main
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import base
 from sparkdl.cli import job
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.core.tree_aggregate import tree_sum
-from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import TreeAggregate
-from sparkdl.train import Callback, EarlyStopping, Training, TrainState
+from sparkdl.train import TrainState
 from sparkdl.versions import create_dataframe
 from tests.support.leaks import track_storage
 from tests.support.reference import blobs, mlp, tolerance

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from pyspark.sql import SparkSession
 
+from sparkdl import Training
 from sparkdl.cli.tuning import run_tuning
 from sparkdl.config import load
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Training
 from sparkdl.tuning import GridSearch, SuccessiveHalving, search
 from tests.support.leaks import track_storage
 from tests.support.reference import blobs

@@ -9,7 +9,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.data import DataSpec, Number, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import Number
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.lake.validation.statistics import ColumnNamesByType, profile_rows
 

@@ -11,8 +11,8 @@ from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.features import Kinds, select_features
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import Selection
-from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.arrow import get_element_type, is_text
 from sparkdl.data.ml_attributes import MAX_ENTRIES
 from sparkdl.nn.zoo.families import TABLE_NETWORKS

@@ -10,8 +10,8 @@ from typing import Any
 
 import jinja2
 
-from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.sections import DataConfig
 from sparkdl.credentials import redact
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import MULTILABEL, NETWORK_TASKS, REGRESSION, TASKS

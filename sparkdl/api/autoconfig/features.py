@@ -13,7 +13,7 @@ from sparkdl._text import format_names
 from sparkdl.api.autoconfig.kinds import SHORT_LIST, choose_kind, explain_unusable
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
-from sparkdl.config import DataConfig
+from sparkdl.config.sections import DataConfig
 from sparkdl.data.conventions.chats import (
     CHAT_NAMES,
     CONTEXT_NAMES,

@@ -10,8 +10,8 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.api.autoconfig.look_alikes import are_class_names, warn_of_merged_labels
-from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.text_labels import (
     COMBINATIONS_PER_TAG,
     Evidence,

@@ -25,16 +25,15 @@ from sparkdl.api.training.keywords import require_agreement
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.settings import FitSettings, resolve_component
-from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
+from sparkdl.config.sections import DataConfig
 from sparkdl.credentials import redact
-from sparkdl.data import DataSpec
 from sparkdl.data.schema import advise_on_header
 from sparkdl.data.source.array_pairs import FEATURES
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
-from sparkdl.data.spec import TARGETS
+from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.defaults.sources import STORED_MODEL, Decision

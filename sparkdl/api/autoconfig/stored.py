@@ -10,15 +10,15 @@ from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, load, parse_data_info
 from sparkdl.api.training.presets import PRETRAINED, RECIPES, map_layer_types_to_config_keys
 from sparkdl.api.training.resume import CheckpointPlan
-from sparkdl.config import CheckpointConfig
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.sections import CheckpointConfig
 from sparkdl.config.settings import flatten_settings
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
-from sparkdl.nn import unwrap_loss
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.train.checkpoint.reader import read_latest_settings
 from sparkdl.train.checkpoint.warm_start import SavedWeights, is_weights_file, read_weights
 

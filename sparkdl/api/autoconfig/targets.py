@@ -11,12 +11,12 @@ import pyarrow as pa
 
 from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.labels import collect_distinct
-from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import find_file_format, open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text_labels import (
     choose_separator,

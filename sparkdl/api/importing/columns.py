@@ -21,12 +21,14 @@ from sparkdl.api.torch.modules import (
 )
 from sparkdl.api.training.columns import Column, describe_columns
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
-from sparkdl.data import DataInfo, DataSpec, Number, PaddedTensor, Preprocess, TableEncoder
+from sparkdl.data import DataInfo, Number, PaddedTensor
 from sparkdl.data.io.arrow import get_logical_type
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.source.opening import open_source
-from sparkdl.data.spec import decode_like_torchvision
+from sparkdl.data.spec import DataSpec, decode_like_torchvision
 from sparkdl.data.stats.finalize import build_channel_normalizer
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.defaults.scaling import explain_unscaled_pixels

@@ -16,7 +16,7 @@ from sparkdl.api.importing.onnx_files import import_onnx_model, read_onnx_file
 from sparkdl.api.importing.outputs import describe_outputs
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.request import resolve_spec
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Model
 from sparkdl.nn.onnx.editing import list_inputs

@@ -14,7 +14,8 @@ from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
 from sparkdl.api.torch.modules import _describe_onnx_network
 from sparkdl.api.training.columns import Column
-from sparkdl.data import DataSpec, PaddedTensor
+from sparkdl.data import PaddedTensor
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Model, Sigmoid
 from sparkdl.nn.imported import get_import_record

@@ -15,8 +15,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data import TableEncoder, Time
+from sparkdl.data import Time
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT, KEY_SHIFTS
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics

@@ -11,7 +11,9 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.api.inference._onnx_statistics import describe_time_inputs, emit_target_statistics, list_exported_features
-from sparkdl.data import DataInfo, Preprocess, TableEncoder
+from sparkdl.data import DataInfo
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import choose_float_dtype, is_lossy_in_float32
 from sparkdl.nn import (

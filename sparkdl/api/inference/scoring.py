@@ -15,20 +15,24 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, Words, features_to_array, resolve_column_storage
+from sparkdl.data import DataInfo, Number, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
 from sparkdl.data.row_cost import RowCost, estimate_row_cost
-from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
+from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.shards.pack import ValidatedLabeledRows, features_to_array, labeled_batch_to_arrays
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs, concatenate_padded
-from sparkdl.nn import GraphLoss, Model, unwrap_loss
+from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import DOUBLE_LIST, LABEL_TYPES

@@ -10,9 +10,10 @@ from datetime import timedelta
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.io.zones import normalize_zone, to_naive_local_time
-from sparkdl.data.tabular.column_types import Time
+from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.errors import DataError
 
 # By which the clocks of any time zone go back.

@@ -18,11 +18,13 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import log_unseen_categories
-from sparkdl.data import DataInfo, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data import DataInfo
 from sparkdl.data.io.python_times import convert_numpy_time
 from sparkdl.data.names import match_row
-from sparkdl.data.schema import RowStorageSpec
+from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
+from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.tabular.companions import has_amounts
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import is_plain_number
 from sparkdl.data.tabular.vocabulary import UNSEEN

@@ -34,8 +34,9 @@ from sparkdl.data.spark.columns import (
     quote_column,
     split_arrays_into_columns,
 )
+from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
-from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
+from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.parallelism import is_long_scoring_job
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
 from sparkdl.errors import ConfigError, DataError

@@ -19,8 +19,9 @@ from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
 from sparkdl.errors import ConfigError

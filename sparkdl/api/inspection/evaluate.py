@@ -16,8 +16,9 @@ from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.copies import has_clusters
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.config import convert_argument_to_config
-from sparkdl.data import DataInfo, LabelMap, Placement, ShardHandle, ShardReader
+from sparkdl.config.load import convert_argument_to_config
+from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
+from sparkdl.data.labels import LabelMap
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError

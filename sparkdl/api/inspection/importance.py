@@ -19,12 +19,12 @@ from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
-from sparkdl.config import convert_argument_to_config
+from sparkdl.config.load import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_REPEATS, check_limit, check_memory
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction
-from sparkdl.train.metrics import find_metric_for_loss
+from sparkdl.train.metrics.metric_set import find_metric_for_loss
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -25,12 +25,13 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import ValidatedLabeledRows
 from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.nn import PerStep
 from sparkdl.spark.session import get_default_parallelism

@@ -9,8 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl.api.training.columns import Column, has_positions, scales_arrays
-from sparkdl.data import DataSpec, PaddedTensor, Tensor
+from sparkdl.data import PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import may_follow_module
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import LABEL_PADDING

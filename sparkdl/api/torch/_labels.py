@@ -9,9 +9,9 @@ from typing import Any
 from sparkdl._text import format_names
 from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
-from sparkdl.data import DataSpec
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import may_follow_module
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import takes_classes

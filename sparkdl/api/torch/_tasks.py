@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from sparkdl.api.training.columns import Column, scales_arrays
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import GraphLoss, Loss, OperatorGraph

@@ -17,7 +17,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import ConstantRate, Schedule
 from sparkdl.optim.groups import GroupedOptimizer, GroupPlateau
-from sparkdl.strategies import Strategy, check_compatibility
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec
 

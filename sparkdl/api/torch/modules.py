@@ -31,11 +31,11 @@ from sparkdl.api.training.columns import (
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss, resolve_position_loss, takes_whole_masks
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.settings import FitSettings, resolve_loss
-from sparkdl.config import ModelConfig
-from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_import, find_model_builder
-from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
+from sparkdl.config.choices import INFERRED_ARGUMENTS, ModelConfig, allow_model_function_import, find_model_builder
+from sparkdl.data import Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, reraise_as
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
 from sparkdl.nn.imported import ImportRecord, get_import_record

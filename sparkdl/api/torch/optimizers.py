@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from sparkdl.api.torch.schedulers import convert_scheduler, is_torch_scheduler, read_group
-from sparkdl.config import convert_argument_to_config
+from sparkdl.config.load import convert_argument_to_config
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.optim import SGD, Adadelta, AdaGrad, Adam, AdamW, Nadam, Optimizer, RMSProp, WarmUp
 from sparkdl.optim.groups import Group, GroupedOptimizer
 from sparkdl.optim.rule import ElementwiseRule
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

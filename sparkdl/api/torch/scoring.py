@@ -11,7 +11,7 @@ from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_featur
 from sparkdl.api.torch._arguments import import_module
 from sparkdl.api.torch.modules import _take_channels_last
 from sparkdl.api.training.columns import Column
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn.operators.program import REFERENCE
 from sparkdl.nn.torch.capture import UnsupportedModuleError

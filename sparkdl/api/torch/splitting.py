@@ -15,7 +15,8 @@ from sparkdl.nn import OperatorGraph
 from sparkdl.nn.operators.guards import ROWS, Guard
 from sparkdl.nn.operators.program import iter_references, remove_unused_steps
 from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
-from sparkdl.train import FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

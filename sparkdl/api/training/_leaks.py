@@ -12,9 +12,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.training.sample import Rows
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.tabular.columns import build_record_dtype
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.tasks import Task
 
 MAX_ERROR = 0.05  # of all rows, each left out in turn, relative to the error of random neighbors

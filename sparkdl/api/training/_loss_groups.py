@@ -17,10 +17,11 @@ from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.contrastive import shares_negatives
-from sparkdl.strategies import Strategy, check_compatibility
-from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.compatibility import TrainingSetup, check_compatibility, find_conflicts
 from sparkdl.strategies.traits import get_traits
-from sparkdl.train import FitSpec, History, Training
+from sparkdl.train import FitSpec, History
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

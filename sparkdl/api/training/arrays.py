@@ -16,7 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.sample import read_spaced_rows
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import Preprocess
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.input_profile import is_image_shape, measure_inputs
 from sparkdl.data.stats.quantiles import resample_by_weight

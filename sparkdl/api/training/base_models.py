@@ -11,7 +11,7 @@ from typing import Any
 
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel
-from sparkdl.codec import ConfigLocation
+from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import Config
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type

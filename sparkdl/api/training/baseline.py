@@ -10,7 +10,8 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.api.training.sample import MAX_VALUES, Rows
 from sparkdl.data import DataInfo
-from sparkdl.nn import GraphLoss, Loss, Model, OperatorGraph, PerPixel, PerStep, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import GraphLoss, Loss, Model, OperatorGraph, PerPixel, PerStep, SoftmaxCrossEntropy
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 

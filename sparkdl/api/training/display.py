@@ -25,9 +25,9 @@ from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.defaults.resolved import MAX_VALUE_CHARS, format_rows
 from sparkdl.errors import SparkdlError
-from sparkdl.train import Callback, Progress, Training
-from sparkdl.train.callbacks.progress import in_notebook
-from sparkdl.train.config import parse_listen_address
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.callbacks.progress import Progress, in_notebook
+from sparkdl.train.config import Training, parse_listen_address
 
 log = logging.getLogger(__name__)
 

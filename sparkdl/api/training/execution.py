@@ -47,10 +47,11 @@ from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
 from sparkdl.strategies.traits import get_traits
-from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
-from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train import FitSpec, TrainingLoop, TrainState
+from sparkdl.train.callbacks.base import Callback, Callbacks
+from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.growth import Growth
-from sparkdl.train.interrupt import stop_on_interrupt
+from sparkdl.train.interrupt import INTERRUPTED, stop_on_interrupt
 from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,9 @@ from sparkdl.api.training.quantiles import calibrate_quantiles
 from sparkdl.api.training.verdict import add_verdict
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
-from sparkdl.train import Callback, CheckpointManager, EarlyStopping, FitSpec
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import Callback, EarlyStopping
+from sparkdl.train.checkpoint.writer import CheckpointManager
 
 
 class FinishedLoop(NamedTuple):

@@ -43,11 +43,11 @@ from sparkdl.api.training.settings import (
     resolve_training_options,
 )
 from sparkdl.backends import Backend
-from sparkdl.config import ModelConfig
-from sparkdl.data import DataSpec
+from sparkdl.config.choices import ModelConfig
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.source.array_pairs import accept_separate_labels
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
@@ -57,18 +57,10 @@ from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import name_fit
-from sparkdl.train import (
-    INTERRUPTED,
-    Callback,
-    FitSpec,
-    Metric,
-    OnInterrupt,
-    Training,
-    TrainState,
-)
-from sparkdl.train.callbacks.base import Callbacks
-from sparkdl.train.config import Effort
-from sparkdl.train.interrupt import propagate_stop, warn_of_earlier_result
+from sparkdl.train import FitSpec, Metric, TrainState
+from sparkdl.train.callbacks.base import Callback, Callbacks
+from sparkdl.train.config import Effort, Training
+from sparkdl.train.interrupt import INTERRUPTED, OnInterrupt, propagate_stop, warn_of_earlier_result
 from sparkdl.train.step.allocator import release_freed_memory
 
 if TYPE_CHECKING:

@@ -17,7 +17,8 @@ from sparkdl.config import Config
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import list_guesses
 from sparkdl.defaults.sources import USER, Decision, Source
-from sparkdl.train import Callback, FitSpec
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import Callback
 
 
 def fit_from_config(

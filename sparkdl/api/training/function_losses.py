@@ -13,7 +13,7 @@ import numpy as np
 from sparkdl._typing import Label, Shape
 from sparkdl.api.training.columns import Column
 from sparkdl.api.training.settings import resolve_component
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import FunctionLoss, GraphLoss, Joint, Loss, OperatorGraph, SoftmaxCrossEntropy

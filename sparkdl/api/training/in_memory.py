@@ -14,7 +14,8 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.data import ShardReader
 from sparkdl.data.shards.reader import Batch
-from sparkdl.train import Callback, FitSpec, StepResult, StepRunner, TrainingLoop, TrainState
+from sparkdl.train import FitSpec, StepResult, StepRunner, TrainingLoop, TrainState
+from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.sparse.exchange import EmbeddingExchange
 from sparkdl.train.step.divisor import Divisor, sum_loss_weights
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker

@@ -11,10 +11,10 @@ from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
 from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.errors import ConfigError
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 # Keywords that `fit` takes in other frameworks, and where they belong here.
 ARGUMENT_HINTS = {

@@ -15,7 +15,7 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.sample import read_first_rows
 from sparkdl.api.training.target_statistics import count_unfilled_inputs
 from sparkdl.backends.base import Backend, Shards
-from sparkdl.data import TableEncoder
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.defaults.columns import may_mark_later_rows
 from sparkdl.tasks.registry import get_task

@@ -27,7 +27,8 @@ from sparkdl.resources import available_memory, measure_process_headroom
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import BestModel, Callback, FitSpec
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import BestModel, Callback
 from sparkdl.train.footprint import count_state_vectors
 
 log = logging.getLogger(__name__)

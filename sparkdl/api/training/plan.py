@@ -50,7 +50,9 @@ from sparkdl.strategies.auto import format_workers
 from sparkdl.strategies.replica_batches import grow_batches, stretch_patience
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import Callback, FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

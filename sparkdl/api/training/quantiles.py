@@ -18,7 +18,8 @@ from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
-from sparkdl.train import INTERRUPTED, FitSpec, Metric, MetricSet, PartialResult
+from sparkdl.train import FitSpec, Metric, MetricSet, PartialResult
+from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 

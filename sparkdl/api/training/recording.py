@@ -12,8 +12,8 @@ from sparkdl.api.training.recipes.selection import describe_network, mask_argume
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.codec import resolve_path
-from sparkdl.data import DataSpec
+from sparkdl.codec.location import resolve_path
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.repeating import record_arguments
 from sparkdl.defaults.version_choice import pin_version
 from sparkdl.nn.imported import get_import_record

@@ -15,8 +15,9 @@ from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import get_target_scaling
 from sparkdl.data.info import get_statistics
 from sparkdl.optim import WarmUp
-from sparkdl.train import INTERRUPTED, Callback, FitSpec
-from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import Callback, Callbacks
+from sparkdl.train.interrupt import INTERRUPTED
 
 log = logging.getLogger(__name__)
 

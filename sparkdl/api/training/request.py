@@ -29,12 +29,13 @@ from sparkdl.api.training.recipes.selection import choose_recipe, flatten_networ
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
 from sparkdl.backends import Backend
-from sparkdl.config import convert_argument_to_config
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.load import convert_argument_to_config
 from sparkdl.config.settings import get_revision
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
@@ -43,7 +44,8 @@ from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module
-from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.strategies import Auto, Strategy
+from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import choose_task, describe_histories, lacks_label, match_task_and_network

@@ -31,18 +31,22 @@ from sparkdl.config.settings import (
     flatten_settings,
     get_revision,
 )
-from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, Preprocess, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.spec import SCALING
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.spec import SCALING, DataSpec
+from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.defaults.resuming import build_record, find_stored_values
 from sparkdl.defaults.version_choice import inherit_preprocessing_defaults
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Layer, Layout, OperatorGraph, has_affine_output
+from sparkdl.nn import Layer, Layout, OperatorGraph
 from sparkdl.nn.bags import BAG_PREFIX, infer_tabular_arguments
 from sparkdl.nn.codec import decode_layer, encode
 from sparkdl.nn.imported import get_import_record
+from sparkdl.nn.losses.standardized import has_affine_output
 from sparkdl.nn.transforms.quantize import export_int8_tensors
 from sparkdl.nn.transforms.transfer import freeze_pretrained
 from sparkdl.storage.location import Location
@@ -50,11 +54,12 @@ from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import compute_checksum, from_safetensors
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import CheckpointManager, FitSpec, TimeBudget, TrainState
+from sparkdl.train import FitSpec, TimeBudget, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.model_io import serialize_weights
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
+from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.update import learning_rate_at
 from sparkdl.train.weight_average import prepare_average, without_average
 

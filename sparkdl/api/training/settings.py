@@ -19,11 +19,14 @@ from sparkdl.api.training.presets import RECIPES, Preset, find_hyperparameter_pr
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.recipes.selection import choose_recipe
-from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.config import apply_overrides
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import NETWORKS, names_pretrained_model
+from sparkdl.config.choices import NETWORKS, SCHEMA, ModelConfig, names_pretrained_model
+from sparkdl.config.load import convert_argument_to_config
 from sparkdl.config.settings import Settings
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import components as plain
 from sparkdl.defaults import networks
 from sparkdl.defaults.components import FitComponents
@@ -44,8 +47,9 @@ from sparkdl.tasks.registry import (
     find_named_task,
     get_task,
 )
-from sparkdl.train import Callback, FitSpec, Metric, Training
-from sparkdl.train.config import Effort
+from sparkdl.train import FitSpec, Metric
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Effort, Training
 from sparkdl.train.metrics.function import bind_functions, list_metrics
 
 if TYPE_CHECKING:

@@ -25,8 +25,8 @@ from sparkdl.api.training.held_out import HeldOut, predict_held_out, read_rows
 from sparkdl.api.training.sample import MAX_SCORED_VALUES, Rows
 from sparkdl.api.training.verdict import add_warnings
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.train import INTERRUPTED, TrainState
-from sparkdl.train.interrupt import stop_on_interrupt
+from sparkdl.train import TrainState
+from sparkdl.train.interrupt import INTERRUPTED, stop_on_interrupt
 
 log = logging.getLogger(__name__)
 

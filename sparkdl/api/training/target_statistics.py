@@ -16,9 +16,11 @@ from sparkdl.api.training.label_sums import sum_labels
 from sparkdl.api.training.recipes.selection import STATISTICS_RULES
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.base import Backend, Shards
-from sparkdl.data import DataInfo, DataSpec, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.info import replace_statistics
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.cell_sums import MAX_INDEX, NO_LIMIT
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.defaults.columns import is_large_table

@@ -25,8 +25,10 @@ from sparkdl.data import DataInfo
 from sparkdl.nn.transforms.running_statistics import iter_running_statistics
 from sparkdl.tasks import Task
 from sparkdl.tasks.network_task import split_baseline
-from sparkdl.train import INTERRUPTED, Callback, FitSpec, Metric
+from sparkdl.train import FitSpec, Metric
+from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER, get_metric_direction
+from sparkdl.train.interrupt import INTERRUPTED
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,13 @@ from sparkdl.data import Placement
 from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
-from sparkdl.strategies import AllReduce, Strategy, build_shard_placement_function
+from sparkdl.strategies import AllReduce, Strategy
 from sparkdl.strategies.allreduce.strategy import MIN_BATCH_NORM_ROWS
 from sparkdl.strategies.auto import format_workers
+from sparkdl.strategies.compatibility import build_shard_placement_function
 from sparkdl.strategies.traits import get_traits
-from sparkdl.train import FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.apps.anomalies.network import DenoisingLoss
-from sparkdl.data import TableEncoder
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder

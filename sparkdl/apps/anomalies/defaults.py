@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_default, apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks.network_task import Defaults
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 SOURCE = Source("denoising networks, by rows", __name__)
 UPDATES = 1000

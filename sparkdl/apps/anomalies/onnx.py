@@ -17,7 +17,7 @@ from sparkdl.apps.anomalies.network import (
     Denoiser,
     DenoisingLoss,
 )
-from sparkdl.data import TableEncoder
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.nn.layer import Params

@@ -8,7 +8,7 @@ from typing import Any
 from sparkdl.api.sources import expand_vector_features_in_spec
 from sparkdl.api.training.columns import describe_columns
 from sparkdl.api.training.recipes.from_task import TaskRecipe
-from sparkdl.data import DataSpec
+from sparkdl.data.spec import DataSpec
 
 
 class DenoisingRecipe(TaskRecipe):

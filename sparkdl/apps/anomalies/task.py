@@ -18,10 +18,13 @@ from sparkdl.apps.anomalies import defaults
 from sparkdl.apps.anomalies.decoders import RowDecoder, ScoreDecoder
 from sparkdl.apps.anomalies.metrics import RANKINGS, UNKNOWN, ReconstructionError, Threshold
 from sparkdl.apps.anomalies.network import MAX_STATES, Denoiser, DenoisingLoss
-from sparkdl.data import DataInfo, DataSpec, Number, Preprocess, TableEncoder
+from sparkdl.data import DataInfo, Number
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import trim_and_mask_missing
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
 from sparkdl.defaults.sources import Source
@@ -32,7 +35,8 @@ from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
 from sparkdl.tasks.lifecycle import Network, quote_names
 from sparkdl.tasks.network_task import Defaults, NetworkTask
-from sparkdl.train import Metric, Training
+from sparkdl.train import Metric
+from sparkdl.train.config import Training
 from sparkdl.train.metrics import MeanSquaredError
 from sparkdl.train.metrics.function import FunctionMetric
 

@@ -27,8 +27,9 @@ from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.apps.forecasting.state import choose_time_format, fit_state, map_series, summarize
 from sparkdl.apps.forecasting.trend import TrendForecast
 from sparkdl.apps.forecasting.windows import MASK_STRIDE, Windows, cut_windows, is_robust
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import measure_free_memory
 from sparkdl.optim import AdamW, Clip, Cosine, WarmUp
@@ -46,7 +47,9 @@ from sparkdl.tasks.groups import (
 from sparkdl.tasks.history import GainSpread, HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import Defaults
-from sparkdl.train import BestModel, Metric, Training
+from sparkdl.train import Metric
+from sparkdl.train.callbacks.base import BestModel
+from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 

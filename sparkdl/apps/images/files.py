@@ -16,10 +16,10 @@ import pyarrow as pa
 
 from sparkdl._images import open_reduced_image, read_deep_pixels
 from sparkdl._typing import Shape
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
 from sparkdl.data.source.base import Source
-from sparkdl.data.spec import add_guesses, forbids_cropping, list_guesses
+from sparkdl.data.spec import DataSpec, add_guesses, forbids_cropping, list_guesses
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.masks import decode_mask, have_conflicts

@@ -13,7 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import Augmentation, DataInfo, Flip, RandomCrop
+from sparkdl.data import DataInfo, Flip, RandomCrop
+from sparkdl.data.vision.augment import Augmentation
 
 MIN_SIDE = 16
 SHIFT_SHARE = 1 / 16  # of the shorter side

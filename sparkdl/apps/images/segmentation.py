@@ -12,8 +12,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.spec import SEGMENTATION as NAME
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph, PerPixel
 from sparkdl.nn.losses.graph import Link

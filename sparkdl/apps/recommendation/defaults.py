@@ -13,7 +13,8 @@ from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn.layers.next_item import ITEM_TABLE
 from sparkdl.optim import AdamW, ConstantRate
 from sparkdl.tasks.network_task import Defaults
-from sparkdl.train import EarlyStopping, Training
+from sparkdl.train.callbacks.base import EarlyStopping
+from sparkdl.train.config import Training
 
 SOURCE = Source("the recommender, by events", __name__)
 MIN_STOPPING_ROWS = 100

@@ -21,8 +21,9 @@ from sparkdl.apps.recommendation.catalog import Catalog, cast_ids, choose_id_typ
 from sparkdl.apps.recommendation.ranking import LIST_METRICS, RankMetric, RankSpread
 from sparkdl.apps.recommendation.recommender import LATER, Recommender
 from sparkdl.apps.recommendation.spec import Interactions, check_count
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import is_text
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
@@ -44,7 +45,8 @@ from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
 from sparkdl.tasks.time_columns import FORMATS, detect_time_format, find_placeholder
-from sparkdl.train import Metric, Training
+from sparkdl.train import Metric
+from sparkdl.train.config import Training
 from sparkdl.versions import create_dataframe
 
 log = logging.getLogger(__name__)

@@ -30,17 +30,18 @@ from sparkdl.apps.tabular.networks import Job, Work, train_network
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.stats.time_split import find_cutoff
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import COARSE_BINS, Feature
 from sparkdl.data.tabular.kinds.times import DAY, TimeFeatureEncoder
 from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import INTERRUPTED, FitSpec, TrainState
-from sparkdl.train.interrupt import stop_on_interrupt
+from sparkdl.train import FitSpec, TrainState
+from sparkdl.train.interrupt import INTERRUPTED, stop_on_interrupt
 
 log = logging.getLogger(__name__)
 

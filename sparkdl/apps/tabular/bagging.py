@@ -22,7 +22,9 @@ from sparkdl.defaults.versions import VersionTable
 from sparkdl.limits import MAX_BAGS
 from sparkdl.optim import AdamW, Muon
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import Callback, EarlyStopping, FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.base import Callback, EarlyStopping
+from sparkdl.train.config import Training
 
 SOURCE = Source("bagging on small tables", __name__)
 BEST_BAGS = 12

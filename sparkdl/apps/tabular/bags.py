@@ -32,9 +32,9 @@ from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.defaults.columns import is_large_table
 from sparkdl.nn.bags import join_bags, name_bag_parameter
-from sparkdl.train import INTERRUPTED, FitSpec, TrainState
+from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.callbacks.base import Callbacks
-from sparkdl.train.interrupt import stop_on_interrupt
+from sparkdl.train.interrupt import INTERRUPTED, stop_on_interrupt
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, Time
+from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
@@ -17,13 +19,17 @@ from sparkdl.defaults.large_batch import MANY_ROWS, MIN_LAST_BATCH, BatchRule, s
 from sparkdl.defaults.omissions import apply_default, apply_defaults, suggest_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.defaults.versions import VersionTable
-from sparkdl.nn import Loss, MemberMean, Model, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import Loss, MemberMean, Model, SoftmaxCrossEntropy
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.rule import Rule
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import MULTILABEL, REGRESSION, get_task
-from sparkdl.train import EarlyStopping, Metric, Training
-from sparkdl.train.metrics import LogLoss, find_metric_for_loss
+from sparkdl.train import Metric
+from sparkdl.train.callbacks.base import EarlyStopping
+from sparkdl.train.config import Training
+from sparkdl.train.metrics import LogLoss
+from sparkdl.train.metrics.metric_set import find_metric_for_loss
 
 SOURCE = Source("the tabular network, by rows and columns", __name__)
 LARGE_BATCHES = large_batch.SOURCE._replace(module=__name__)

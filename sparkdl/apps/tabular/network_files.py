@@ -15,7 +15,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.config.settings import describe_hyperparameter_changes
 from sparkdl.storage.tensors import from_safetensors, read_metadata, to_safetensors
-from sparkdl.train import CheckpointManager
+from sparkdl.train.checkpoint.writer import CheckpointManager
 
 log = logging.getLogger(__name__)
 

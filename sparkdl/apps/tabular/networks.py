@@ -29,7 +29,8 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import ShardHandle
 from sparkdl.data.shards.reader import Batch, take_rows
 from sparkdl.errors import TrainingError
-from sparkdl.train import BestModel, Callback, EarlyStopping, FitSpec, MetricSet, TrainState
+from sparkdl.train import FitSpec, MetricSet, TrainState
+from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
 from sparkdl.train.divided_muon import divide_orthogonalization
 
 log = logging.getLogger(__name__)

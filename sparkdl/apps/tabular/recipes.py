@@ -13,7 +13,8 @@ from sparkdl.api.training.recipes.inputs import INPUT_RECIPES, choose_input_reci
 from sparkdl.apps.tabular import defaults
 from sparkdl.apps.tabular.bagging import BaggingRules
 from sparkdl.apps.tabular.preset import TabularModelPreset
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BatchRule

@@ -23,9 +23,9 @@ from sparkdl.apps.tabular._statistic_groups import (
     choose_groups,
 )
 from sparkdl.backends.base import Backend, Shards
-from sparkdl.data import Category, DataInfo, TableEncoder, Time
+from sparkdl.data import Category, DataInfo, Time
 from sparkdl.data.stats.cell_sums import FOLD_BITS, CellSums, find_runs
-from sparkdl.data.tabular.encoder import measure_vocabularies
+from sparkdl.data.tabular.encoder import TableEncoder, measure_vocabularies
 from sparkdl.data.tabular.target_statistics import Targets, TargetStatistics
 from sparkdl.data.tabular.time_keys import TimeKey, list_time_keys
 from sparkdl.data.tabular.vocabulary import Vocabulary

@@ -12,12 +12,13 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
 from sparkdl.apps.tagging.sentences import join_word_rows
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.conventions.tagged_words import read_words
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import measure_lists
 from sparkdl.data.spec import TAGGING as NAME
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import BAG_ENTRY

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.defaults import large_batch

@@ -23,7 +23,8 @@ from sparkdl.defaults.sources import Decision, Source
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim import Muon
-from sparkdl.train import FitSpec, Training
+from sparkdl.train import FitSpec
+from sparkdl.train.config import Training
 
 SOURCE = Source("few, large updates of adapters", __name__)
 ADAPTERS = "*/lora_?"

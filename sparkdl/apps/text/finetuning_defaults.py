@@ -13,7 +13,7 @@ from sparkdl.nn import Layer
 from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.optim import AdamW, Polynomial, WarmUp
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 SOURCE = Source("fine-tuned encoders", __name__)
 EPOCHS = 2

@@ -11,9 +11,10 @@ import pyarrow as pa
 
 from sparkdl import nn
 from sparkdl._typing import Array, Shape
-from sparkdl.data import Chat, DataInfo, DataSpec
+from sparkdl.data import Chat, DataInfo
 from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn.generation import generate_tokens
 from sparkdl.nn.layer import Params

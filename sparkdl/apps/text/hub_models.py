@@ -16,8 +16,10 @@ from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
 from sparkdl.apps.text.networks import build_named_model, replace_input_layer_with_column_encoders
-from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder
-from sparkdl.data.spec import TAGGING
+from sparkdl.data import DataInfo
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.spec import TAGGING, DataSpec
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, TableColumn
 from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, select_pretrained
 from sparkdl.data.text.encoders import (

@@ -15,7 +15,7 @@ from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_one_text
 from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.hub_models import rename_features
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.conventions.chats import is_message
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
@@ -23,6 +23,7 @@ from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.names import select_sources
 from sparkdl.data.source.frames import is_instance, is_spark_frame
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError

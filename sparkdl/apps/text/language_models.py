@@ -25,11 +25,12 @@ from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_default
 from sparkdl.apps.text.generation import GENERATION, find_decoder, get_chat_kind, get_mean_tokens
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.data import DataInfo, DataSpec, ShardHandle
+from sparkdl.data import DataInfo, ShardHandle
 from sparkdl.data.conventions.chats import awaits_answer, parse_chat
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
 from sparkdl.data.source import base
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints

@@ -18,10 +18,11 @@ from sparkdl.apps.text.finetuning_defaults import EPOCHS, Rates, fill_finetuning
 from sparkdl.apps.text.language_models import LanguageModelRecipe, choose_prompt_format
 from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
-from sparkdl.config import ModelConfig
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.config.choices import ModelConfig
+from sparkdl.data import DataInfo
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.source import base
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation

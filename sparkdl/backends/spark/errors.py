@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from sparkdl import errors
 from sparkdl._stopping import get_stop_request
 from sparkdl.backends.errors import DriverUnreachableError
-from sparkdl.data import ShardMissing
+from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS, find_cancellation, is_failed_rollback, summarize_error
 

@@ -11,7 +11,8 @@ from functools import reduce
 from typing import Any, NamedTuple
 
 from sparkdl.core.tree_aggregate import compute_fan_in
-from sparkdl.data import ShardHandle, ShardMissing
+from sparkdl.data import ShardHandle
+from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.data.spark.handles import exclude_modules_from_gc
 
 Plus = Callable[[Any, Any], Any]

@@ -24,7 +24,8 @@ from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCre
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.spark.errors import record_worker_job_error, translate_spark_error
-from sparkdl.comm import AllGather, Transport, TransportOptions
+from sparkdl.comm import Transport, TransportOptions
+from sparkdl.comm.rendezvous import AllGather
 from sparkdl.data import ShardHandle
 from sparkdl.errors import TrainingError
 from sparkdl.spark.session import get_partition_index

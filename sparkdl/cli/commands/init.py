@@ -18,8 +18,8 @@ from sparkdl.cli._image_columns import apply_layout, label_by_subfolder
 from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import create_parser, start_session
-from sparkdl.config import DataConfig
-from sparkdl.data import DataSpec
+from sparkdl.config.sections import DataConfig
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import LocalFiles

@@ -23,9 +23,9 @@ from sparkdl.cli.command import (
 )
 from sparkdl.cli.job import open_splits
 from sparkdl.config import load
-from sparkdl.planner import plan
+from sparkdl.planner.planning import plan
 from sparkdl.storage.files import LocalFiles
-from sparkdl.train import Progress
+from sparkdl.train.callbacks.progress import Progress
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:

@@ -32,7 +32,8 @@ from sparkdl.cli._submit.outcome import ClusterLog, build_logging_env_vars
 from sparkdl.cli._submit.shipping import ENVIRONMENT, locate_environment, merge_shipped_files, zip_package
 from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, create_parser
 from sparkdl.cli.spark_install import check_spark_submit, find_spark_submit, read_spark_defaults
-from sparkdl.config import find_relative_paths, load
+from sparkdl.config import load
+from sparkdl.config.load import find_relative_paths
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError

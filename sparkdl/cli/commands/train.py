@@ -51,8 +51,8 @@ from sparkdl.data.text.encoders import declare_model_columns
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import choose_task, takes_values
-from sparkdl.train import INTERRUPTED
 from sparkdl.train.config import Effort
+from sparkdl.train.interrupt import INTERRUPTED
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
-    from sparkdl.comm.compress.base import Compressor, Route, Segment, SummableCompressor
+    from sparkdl._typing import Segment
+    from sparkdl.comm.compress.base import Compressor, Route, SummableCompressor
     from sparkdl.comm.compress.cast import BFloat16, Float16, Int8, Uncompressed
     from sparkdl.comm.compress.exchange import CompressionTraffic, compressed_allreduce, create_message_rng
     from sparkdl.comm.compress.memory import (

@@ -9,8 +9,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.comm.compress.base import Compressor, OptionalFeedbackCompressor, Route, Segment
+from sparkdl._typing import Array, Segment
+from sparkdl.comm.compress.base import Compressor, OptionalFeedbackCompressor, Route
 from sparkdl.comm.compress.memory import CompressorState, NoErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
 from sparkdl.compiled.precision import round_to_bfloat16

@@ -13,9 +13,9 @@ from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.collectives import allgather, allgatherv, allreduce
 from sparkdl.comm.compress.base import Compressor, SummableCompressor, SumRanks, is_finite, is_nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState
-from sparkdl.comm.schedules import chunk_bounds
 from sparkdl.comm.transport.base import Transport, wait_for_all
 from sparkdl.comm.transport.metered import MeteredTransport
+from sparkdl.core.ring_allreduce import chunk_bounds
 
 RANDOM_STREAM = 0xC0  # separates this random stream from others with the same seed
 

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.comm.compress.base import Segment, SummableCompressor, SumRanks, is_finite, nonfinite_marker
+from sparkdl._typing import Array, Segment
+from sparkdl.comm.compress.base import SummableCompressor, SumRanks, is_finite, nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, split_leading_values
 from sparkdl.fields import COUNT

@@ -9,12 +9,11 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Segment
 from sparkdl.comm.compress.base import (
     Compressor,
     OptionalFeedbackCompressor,
     Route,
-    Segment,
     SummableCompressor,
     SumRanks,
     is_finite,

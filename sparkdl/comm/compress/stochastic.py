@@ -9,9 +9,9 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Segment
 from sparkdl.comm.compress import packing
-from sparkdl.comm.compress.base import Compressor, Route, Segment
+from sparkdl.comm.compress.base import Compressor, Route
 from sparkdl.comm.compress.memory import CompressorState, NoErrorFeedback
 from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
 

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.schedules import chunk_bounds
+from sparkdl._typing import Segment
+from sparkdl.comm.compress.base import Compressor, Route
+from sparkdl.core.ring_allreduce import chunk_bounds
 
 
 class CompressionTrafficEstimate(NamedTuple):

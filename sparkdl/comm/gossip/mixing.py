@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Segment
 from sparkdl.comm.collectives import allreduce
-from sparkdl.comm.compress import CompressionTraffic, Compressor, CompressorState, Segment, create_message_rng
+from sparkdl.comm.compress import Compressor
+from sparkdl.comm.compress.exchange import CompressionTraffic, create_message_rng
+from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.weights import mixing_weights

@@ -23,8 +23,9 @@ import numpy as np
 from sparkdl._security import get_security
 from sparkdl._typing import Array
 from sparkdl.comm.executor import compile_schedule, execute_schedule
-from sparkdl.comm.schedules import CollectiveSchedule, tree_broadcast, tree_schedule
+from sparkdl.comm.schedules import CollectiveSchedule
 from sparkdl.comm.schedules.base import _RankSubsetSchedule
+from sparkdl.comm.schedules.tree import tree_broadcast, tree_schedule
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent

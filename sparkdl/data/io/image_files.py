@@ -13,7 +13,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.layouts.named_files import NamedFiles, locate_files
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Image
+from sparkdl.data.tabular.kinds.pretrained import Image
 from sparkdl.errors import SparkdlError
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem

@@ -30,7 +30,7 @@ from sparkdl.spark.session import fail_if_no_executors, use_driver_python
 if TYPE_CHECKING:
     from pyspark import RDD
 
-    from sparkdl.data import DataSpec
+    from sparkdl.data.spec import DataSpec
 
 Record = dict[str, Any]
 

@@ -15,7 +15,7 @@ from sparkdl.data.io.in_memory import VECTOR, to_arrow_table
 from sparkdl.errors import DataError
 
 if TYPE_CHECKING:
-    from sparkdl.data import DataSpec
+    from sparkdl.data.spec import DataSpec
 
 log = logging.getLogger(__name__)
 

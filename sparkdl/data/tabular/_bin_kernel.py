@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Double2, inline, kernel_without_fastmath
+from sparkdl.compiled import inline
+from sparkdl.compiled.kernels import Double1, Double2, kernel_without_fastmath
 
 MIN_BINNED_ROWS = 256  # fewer numbers, as in a request to a server, do not repay loading the kernel
 

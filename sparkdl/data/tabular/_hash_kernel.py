@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.compiled import Byte2, Index1, inline, kernel_without_fastmath
+from sparkdl.compiled import Index1, inline
+from sparkdl.compiled.kernels import Byte2, kernel_without_fastmath
 from sparkdl.data.shards.hashing import GOLDEN
 
 

@@ -7,10 +7,11 @@ from functools import lru_cache
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data import DataInfo
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 

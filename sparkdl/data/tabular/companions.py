@@ -22,10 +22,11 @@ from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.quantities import split_affixes
 from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.column_types import Category, Number, SparseVector, Time
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn, UnusedCompanion, read_floats
-from sparkdl.data.tabular.kinds.categories import MANY_VALUES
-from sparkdl.data.tabular.kinds.times import NO_TIME
+from sparkdl.data.tabular.kinds.categories import MANY_VALUES, Category
+from sparkdl.data.tabular.kinds.numeric import Number
+from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
+from sparkdl.data.tabular.kinds.times import NO_TIME, Time
 from sparkdl.errors import ConfigError
 
 AFFIX = ":affix"

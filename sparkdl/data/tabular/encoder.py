@@ -16,13 +16,13 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category, Kind, has_same_encoding
+from sparkdl.data.tabular.column_types import has_same_encoding
 from sparkdl.data.tabular.columns import align_column_types, build_record_dtype
 from sparkdl.data.tabular.companions import MIN_COUNT, find_origin, fit_companion
 from sparkdl.data.tabular.features import feature_from_json, feature_to_json
 from sparkdl.data.tabular.frequencies import Frequencies, summarize_frequencies
-from sparkdl.data.tabular.kinds.base import Feature, TableColumn, UnusedCompanion
-from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
+from sparkdl.data.tabular.kinds.base import Feature, Kind, TableColumn, UnusedCompanion
+from sparkdl.data.tabular.kinds.categories import Category, CategoryFeatureEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.stats import TableStats

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from sparkdl.data.io.arrow import get_logical_type, is_integral_type
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category
+from sparkdl.data.tabular.kinds.categories import Category
 
 log = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ import pyarrow as pa
 from sparkdl import limits
 from sparkdl._typing import Array
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.kinds.base import EncodedCategories
+from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.vocabulary import LONG_BYTES
 from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import DataError

@@ -29,8 +29,11 @@ from sparkdl.data.io.quantities import (
     remove_unit,
     split_affixes,
 )
-from sparkdl.data.tabular.column_types import Kind, Number, Time, infer_column_kind
+from sparkdl.data.tabular.column_types import infer_column_kind
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.numeric import Number
+from sparkdl.data.tabular.kinds.times import Time
 
 FORMATS = (*formats.NUMBER_FORMATS, *formats.TIME_FORMATS)
 MAX_CODES = 20  # up to this many different integers are a category

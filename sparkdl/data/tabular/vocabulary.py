@@ -17,8 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.compiled import are_kernels_enabled
-from sparkdl.compiled.dispatch import abandon_kernels, import_kernels
+from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.jit import KernelError
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64

@@ -14,10 +14,10 @@ import pyarrow.compute as pc
 from sparkdl._typing import Array
 from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
 from sparkdl.data.io.values import MONTHS
-from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.base import TableColumn
+from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.string_columns import CODE, MAX_CODES
 from sparkdl.data.tabular.vocabulary import ValueCounts

@@ -12,7 +12,9 @@ import pyarrow.compute as pc
 
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
-from sparkdl.data.tabular.column_types import Kind, SparseVector, Text
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.pretrained import Text
+from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 
 SAMPLE_ROWS = 1000
 MIN_VALUES = 20

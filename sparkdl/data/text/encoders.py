@@ -14,10 +14,16 @@ from sparkdl.data.conventions.chats import HISTORY, SYSTEM_NAMES
 from sparkdl.data.info import DataInfo
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import GENERATION, DataSpec, forbids_cropping
-from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
+from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
-from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
+from sparkdl.data.tabular.kinds.pretrained import (
+    Image,
+    PretrainedFeatureEncoder,
+    PretrainedKind,
+    Text,
+    select_pretrained,
+)
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
 
@@ -245,7 +251,7 @@ def _adapt_processor(encoder: Encoder, kind: PretrainedKind, spec: DataSpec) -> 
     An image encoder uses the spec's pixel range, and skips its center crop if the label rules out cropping. A
     fine-tuned text encoder with rotary positions gets a default maximum length that limits its activation memory.
     """
-    from sparkdl.pretrained import ImageProcessor
+    from sparkdl.pretrained.images import ImageProcessor
 
     is_rotary = getattr(encoder.net, "is_rotary", False)
     if isinstance(kind, Text) and kind.is_fine_tuned and not kind.max_length and is_rotary:

@@ -23,7 +23,8 @@ from sparkdl.distributed.driver.coordinator import GONE, Coordinator
 from sparkdl.distributed.failure import LaunchFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.state_parts import StatePartitionCollector, StatePartitioning
-from sparkdl.train import Profile, TrainingLoop
+from sparkdl.train import TrainingLoop
+from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 from sparkdl.train.state import StateSnapshot
 

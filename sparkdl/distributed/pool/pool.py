@@ -34,7 +34,8 @@ from sparkdl.distributed.pool.worker import run_worker
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.restart_budget import RestartBudget
 from sparkdl.errors import TrainingError
-from sparkdl.train import PartialResult, Profile, TrainingLoop
+from sparkdl.train import PartialResult, TrainingLoop
+from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,8 @@ from sparkdl._typing import Array
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.compiled import kernel_status
-from sparkdl.data import Placement, ShardHandle, ShardMissing, ShardReader
+from sparkdl.data import Placement, ShardHandle, ShardReader
+from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.distributed.pool import protocol
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.worker.link import DriverConnection

@@ -11,10 +11,12 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import TaskSlots
-from sparkdl.comm import AllReducer, Transport
-from sparkdl.comm.chooser import AlgorithmChoice, available_algorithms
+from sparkdl.comm import Transport
+from sparkdl.comm.chooser import AlgorithmChoice, AllReducer, available_algorithms
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS
-from sparkdl.comm.compress import Compressor, CompressorState, compressed_allreduce
+from sparkdl.comm.compress import Compressor
+from sparkdl.comm.compress.exchange import compressed_allreduce
+from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.distributed.context import WorkerContext

@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, allgatherv, reduce_scatter
+from sparkdl.comm import Transport, allgather, reduce_scatter
+from sparkdl.comm.collectives import allgatherv
 from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.optim import Optimizer
 from sparkdl.optim.blocks import norm

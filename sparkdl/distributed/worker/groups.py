@@ -9,17 +9,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials
-from sparkdl.comm import (
-    AllGather,
-    MeteredTransport,
-    Transport,
-    TransportOptions,
-    allgatherv,
-    allreduce,
-    broadcast,
-    reduce,
-)
+from sparkdl.comm import MeteredTransport, Transport, TransportOptions, allreduce, broadcast
+from sparkdl.comm.collectives import allgatherv, reduce
 from sparkdl.comm.descriptors import find_descriptor_error
+from sparkdl.comm.rendezvous import AllGather
 from sparkdl.comm.transport.subgroup import Subgroup
 
 NewGroup = Callable[[str, Sequence[GroupMembership]], list[Transport]]

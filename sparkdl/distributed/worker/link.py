@@ -12,9 +12,9 @@ from typing import Any
 
 from sparkdl._typing import Array
 from sparkdl.backends.errors import DriverUnreachableError
-from sparkdl.comm import PeerAborted
 from sparkdl.comm.descriptors import find_descriptor_error
 from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, client_handshake
+from sparkdl.comm.transport.errors import PeerAborted
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls, wrap_socket

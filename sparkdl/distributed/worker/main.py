@@ -34,8 +34,8 @@ from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.distributed.worker.remote_state import RemoteArray
 from sparkdl.distributed.worker.snapshots import SnapshotTimer
 from sparkdl.errors import TrainingError
-from sparkdl.train import Callback, FitSpec, ShardWorker, TrainingLoop, TrainState
-from sparkdl.train.callbacks.base import Logs
+from sparkdl.train import FitSpec, ShardWorker, TrainingLoop, TrainState
+from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.sparse.dirty_rows import ROWS
 from sparkdl.train.state import StateSnapshot
 

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.nn import Layout

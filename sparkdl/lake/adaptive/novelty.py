@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from sparkdl.api import TrainedModel
-from sparkdl.data import DataSpec
+from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.normalize import normalize_string
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.data.tags import list_separators
 from sparkdl.data.text_labels import split_tags

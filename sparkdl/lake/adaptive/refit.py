@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.defaults import networks
 from sparkdl.defaults.resolved import Setting
-from sparkdl.lake.registry.store import Version
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.warm_start import has_architecture_changed, has_effort_changed
 from sparkdl.lake.validation.distribution import NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics

@@ -14,8 +14,8 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
-from sparkdl.config import convert_argument_to_config
+from sparkdl.api.model import TrainedModel
+from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data.text.encoders import list_finetuned_encoders, list_pretrained_features
 from sparkdl.defaults import networks
 from sparkdl.defaults.constraints import name_length_setting
@@ -23,7 +23,7 @@ from sparkdl.defaults.large_batch import BAGS
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.inputs import Inputs
 from sparkdl.lake.adaptive.refit import LastRefit
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 
 # The passes over a partition are these shares of the last fit's epochs. The second halves with each later partition.
 OLD_SHARE = 0.1

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from sparkdl.config import Config, RegistryConfig
+from sparkdl.config import Config
+from sparkdl.config.retraining import RegistryConfig
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.window import select_labeled
 from sparkdl.lake.registry.store import Registry

@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql.types import AtomicType, BinaryType, NullType, UserDefinedType
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.lake.adaptive.rehearsal import reads_signals

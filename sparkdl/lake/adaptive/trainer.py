@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array, Label
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
@@ -33,13 +33,15 @@ from sparkdl.lake.adaptive.update import Updater, can_mix
 from sparkdl.lake.partitions.rows import sample_partitions
 from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, choose_metric
 from sparkdl.lake.promotion.new_classes import ClassRecall, list_new_classes, measure_recalls
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import is_given
 from sparkdl.lake.run.selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.warm_start import fit_unless_interrupted, load_version, plan_checkpoints, update_target_statistics
 from sparkdl.storage.files import Files
-from sparkdl.train import FitSpec, Progress
+from sparkdl.train import FitSpec
+from sparkdl.train.callbacks.progress import Progress
 
 log = logging.getLogger(__name__)
 

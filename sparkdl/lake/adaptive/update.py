@@ -17,10 +17,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
-from sparkdl.config import Config, TrainingConfig
+from sparkdl.config import Config
+from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.defaults.constraints import name_length_setting
@@ -36,8 +37,9 @@ from sparkdl.optim import Cosine, WarmUp
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.groups import Frame
-from sparkdl.train import Callback, Training
+from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.checkpoint.warm_start import SavedWeights
+from sparkdl.train.config import Training
 
 
 class Memory(NamedTuple):

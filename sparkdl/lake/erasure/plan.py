@@ -16,7 +16,8 @@ from sparkdl.lake.erasure.settings import restore_config
 from sparkdl.lake.partitions.manifest import Loss, Manifest, format_partition_values
 from sparkdl.lake.registry.mlflow import list_mirrored_versions
 from sparkdl.lake.registry.run_records import read_all_run_records
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.retained import compare_with_lake
 from sparkdl.lake.run.runner import RetrainResult
 from sparkdl.lake.run.selection import RetrainingDataSource

@@ -33,7 +33,7 @@ from sparkdl.lake.partitions.manifest import Manifest, format_partition_values, 
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.outputs import list_outputs
 from sparkdl.lake.registry.store import PATIENCE_S, Registry
-from sparkdl.lake.sources import open_source
+from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.listing import STREAM_LOG
 from sparkdl.storage.location import PART_FILE, Location, find_nested_table
 from sparkdl.storage.lock import Lock

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from sparkdl.api import load
+from sparkdl.api.model import load
 from sparkdl.errors import SparkdlError
 from sparkdl.lake.adaptive.categories import get_vocabularies
 from sparkdl.lake.monitoring.store import FOLDER as MONITOR_FOLDER

@@ -21,7 +21,8 @@ from sparkdl.lake.partitions.rows import sample_partitions
 from sparkdl.lake.partitions.window import NO_NEW_DATA, RECENT_PARTITIONS, plan_training_window
 from sparkdl.lake.promotion.gate import Evidence, apply_safety_rules, compare_models
 from sparkdl.lake.registry.run_records import read_all_run_records
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.policy import choose_policy
 from sparkdl.lake.run.runner import Draft, RetrainResult, RetrainRun
 from sparkdl.lake.run.selection import OnlyBrokenDataError, Repetition, RetrainingDataSource

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from pyspark.sql import SparkSession
 
-from sparkdl.api import load as load_model
+from sparkdl.api.model import load as load_model
 from sparkdl.api.training.base_models import use_stored_base
-from sparkdl.config import Config, LakeConfig, load
-from sparkdl.config.retraining import MonitorConfig
+from sparkdl.config import Config, load
+from sparkdl.config.retraining import LakeConfig, MonitorConfig
 from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError, ConflictError, DataError
@@ -23,8 +23,8 @@ from sparkdl.lake.monitoring.store import MEASUREMENTS, RESULT, MonitorStore
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.serving import VERSION
-from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.base import LakeSource, guard_reads
+from sparkdl.lake.sources.factory import open_source
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs

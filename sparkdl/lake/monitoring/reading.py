@@ -7,9 +7,11 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from sparkdl.data import Category, DataInfo, DataSpec, Number, Time, resolve_column_storage
+from sparkdl.data import Category, DataInfo, Number, Time
 from sparkdl.data.io.arrow import is_number
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
+from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.encoder import TableEncoder, match_training_types
 from sparkdl.data.tabular.kinds.base import TableColumn

@@ -9,19 +9,20 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from sparkdl.api import TrainedModel, load
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config
 from sparkdl.lake.monitoring.inputs import ColumnReference
 from sparkdl.lake.monitoring.outcomes import OutcomeScorer
 from sparkdl.lake.monitoring.reading import create_reader
 from sparkdl.lake.promotion.gate import choose_metric
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.runner import STATISTICS
 from sparkdl.lake.validation.distribution import CategoryCounts
 from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.lake.validation.summaries import Content, name_summaries
-from sparkdl.nn import unwrap_loss
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import MetricSet

@@ -22,7 +22,7 @@ from pyspark.sql.types import (
     UserDefinedType,
 )
 
-from sparkdl.config import LakeConfig
+from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.errors import DataError
 from sparkdl.lake.monitoring.measuring import AMBIGUOUS, LABEL, VALUES

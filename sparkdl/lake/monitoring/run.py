@@ -15,8 +15,8 @@ from typing import Any, cast
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import Scorer
+from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.data.io.values import MISSING_MARKERS
 from sparkdl.errors import DataError

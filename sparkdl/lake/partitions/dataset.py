@@ -39,9 +39,9 @@ from sparkdl.lake.partitions.splits import Split
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.run.policy import is_given
-from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.base import guard_reads
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash
+from sparkdl.lake.sources.factory import open_source
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.sources.snapshots import SnapshotSource

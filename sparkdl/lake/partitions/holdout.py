@@ -8,8 +8,8 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data import DataSpec
 from sparkdl.data.spark.columns import match_columns
+from sparkdl.data.spec import DataSpec
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, RESOLUTION, add_partition_values
 from sparkdl.lake.partitions.splits import Split, group_splits

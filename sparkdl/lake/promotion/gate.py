@@ -13,9 +13,9 @@ import pyarrow as pa
 
 from sparkdl._text import mark_macro
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
+from sparkdl.api.model import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.errors import ConflictError, DataError

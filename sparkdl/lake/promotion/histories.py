@@ -10,8 +10,8 @@ import numpy as np
 from pyspark.sql import functions as F
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
 from sparkdl.api.inspection.paired_sums import BUCKETS, GroupedMetricSums
+from sparkdl.api.model import TrainedModel
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import DataError
 from sparkdl.tasks.groups import Frame, collect, is_spark

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums, MultiModelEvaluator
+from sparkdl.api.model import TrainedModel
 from sparkdl.errors import ConfigError
 from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
 from sparkdl.tasks import Task

@@ -11,7 +11,7 @@ import posixpath
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
-from sparkdl.api import load
+from sparkdl.api.model import load
 from sparkdl.credentials import is_masked, redact_text
 from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.reader import RegistryReader

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
-from sparkdl.api import TrainedModel, load
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConflictError, DataError
@@ -18,7 +18,7 @@ from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 from sparkdl.lake.partitions.window import TrainingWindow, select_labeled
 from sparkdl.lake.promotion.gate import choose_metric, sum_scores
 from sparkdl.lake.registry.status import QuarantineEntry
-from sparkdl.lake.registry.store import Version
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.replays.result import ReplayResult, ReplayStep
 from sparkdl.lake.sources.base import guard_reads
 from sparkdl.lake.validation.quarantine import Quarantine

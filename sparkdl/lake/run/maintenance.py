@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from sparkdl.config import RegistryConfig
+from sparkdl.config.retraining import RegistryConfig
 from sparkdl.credentials import redact_text
 from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.mlflow import sync_champion_alias

@@ -13,7 +13,8 @@ from sparkdl.nn.layout import view_segment
 from sparkdl.storage.files import Files
 from sparkdl.storage.tensors import from_safetensors, read_metadata, select_and_strip_prefix, to_safetensors
 from sparkdl.storage.upgrade import check_format_version
-from sparkdl.train import Callback, FitSpec, TrainState
+from sparkdl.train import FitSpec, TrainState
+from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.weight_average import without_average
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from types import TracebackType
 
 from typing_extensions import Self
 
-from sparkdl.train import Progress
+from sparkdl.train.callbacks.progress import Progress
 
 
 class PhaseTimer:

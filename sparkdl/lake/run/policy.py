@@ -6,7 +6,7 @@ from typing import Literal
 
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
-from sparkdl.lake.registry.store import Version
+from sparkdl.lake.registry.version import Version
 
 Policy = Literal["adaptive", "holdout"]
 

@@ -13,7 +13,8 @@ from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Loss, Manifest, format_partition_values
 from sparkdl.lake.registry.run_records import read_all_run_records
 from sparkdl.lake.registry.status import RegistryStatus
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.selection import RetrainingDataSource
 
 

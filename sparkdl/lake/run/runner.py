@@ -16,7 +16,7 @@ import pyspark
 
 import sparkdl
 from sparkdl._stopping import get_stop_request
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
@@ -37,7 +37,8 @@ from sparkdl.lake.registry.run_records import (
     save_run_record,
 )
 from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
-from sparkdl.lake.registry.store import Registry, Version, format_current_utc_time
+from sparkdl.lake.registry.store import Registry, format_current_utc_time
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.maintenance import maintain_registry
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import choose_policy

@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.api import TrainedModel
+from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.data.spark.columns import quote_column

@@ -9,10 +9,11 @@ from functools import partial
 from pyspark.sql import SparkSession
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.spark.location import locate
 from sparkdl.data.spark.tables import add_session_settings
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tables.options import check_unknown_options
 from sparkdl.data.tables.scans import TableSource
 from sparkdl.lake.sources.base import LakeSource

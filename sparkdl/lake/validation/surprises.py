@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel
-from sparkdl.data import DataSpec
+from sparkdl.api.model import TrainedModel
+from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.lake.validation._columns import (
     FEW_ROWS,

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, Real2, float32_kernel, inline, kernel, supports_dtypes
-from sparkdl.compiled.kernels import Pointer, subroutine
+from sparkdl.compiled import Real1, Real2, inline, kernel, supports_dtypes
+from sparkdl.compiled.kernels import Pointer, Real, float32_kernel, subroutine
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Operand1, Operand2, Pointer, Real1, Strided3, float32_kernel, get_entry_point, inline
+from sparkdl.compiled import Real1, inline
 from sparkdl.compiled.amx import (
     SIDE,
     TILE,
@@ -22,7 +22,16 @@ from sparkdl.compiled.amx import (
     pair_terms,
     release_tiles,
 )
-from sparkdl.compiled.kernels import float32_subroutine, get_subroutine_address
+from sparkdl.compiled.kernels import (
+    Operand1,
+    Operand2,
+    Pointer,
+    Strided3,
+    float32_kernel,
+    float32_subroutine,
+    get_entry_point,
+    get_subroutine_address,
+)
 from sparkdl.compiled.simd import as_int64_pointer, get_pointer, load_vector, store_vector
 from sparkdl.ops.fast.blocking import PREPACKED, SUBSTITUTE, choose_block_size, transpose_square
 from sparkdl.ops.scratch import allocate_aligned

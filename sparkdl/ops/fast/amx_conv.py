@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Index1, Real1, Real2, Real3, Real4, float32_kernel, inline, supports_dtypes
+from sparkdl.compiled import Index1, Real1, Real2, inline, supports_dtypes
 from sparkdl.compiled.amx import SIDE, TILE, configure_tiles, release_tiles
+from sparkdl.compiled.kernels import Real3, Real4, float32_kernel
 from sparkdl.compiled.precision import uses_amx
 from sparkdl.compiled.simd import get_pointer
 from sparkdl.ops.amx_conv import measure_grid

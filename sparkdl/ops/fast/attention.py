@@ -12,22 +12,19 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import (
+from sparkdl.compiled import Real1, Real2, inline, subroutine
+from sparkdl.compiled.emitter import BYTES
+from sparkdl.compiled.kernels import (
     Byte2,
     Operand1,
     Operand2,
     Pointer,
     Real,
-    Real1,
-    Real2,
     Real4,
     Strided4,
     float32_kernel,
     get_entry_point,
-    inline,
-    subroutine,
 )
-from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.precision import uses_amx, uses_bfloat16
 from sparkdl.compiled.simd import (
     count_lanes,

@@ -12,8 +12,16 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Operand1, Operand2, Pointer, Real1, Strided3, float32_kernel, get_entry_point, inline
-from sparkdl.compiled.kernels import float32_subroutine
+from sparkdl.compiled import Real1, inline
+from sparkdl.compiled.kernels import (
+    Operand1,
+    Operand2,
+    Pointer,
+    Strided3,
+    float32_kernel,
+    float32_subroutine,
+    get_entry_point,
+)
 from sparkdl.compiled.precision import has_bfloat16_instruction
 from sparkdl.compiled.simd import (
     as_int64_pointer,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl.compiled import Pointer, inline, subroutine
+from sparkdl.compiled import inline, subroutine
+from sparkdl.compiled.kernels import Pointer
 from sparkdl.compiled.simd import as_int64_pointer, count_lanes
 from sparkdl.compiled.tiles import build_block_copy_intrinsic
 from sparkdl.ops.fast.products import AVX512, PACKED_STRIDE, QUEUE_ELEMENTS, clear_prefetch_queue, queue_prefetches

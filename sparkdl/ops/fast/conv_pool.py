@@ -7,8 +7,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, Real4, kernel, supports_dtypes
+from sparkdl.compiled import Real1, Real2, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES
+from sparkdl.compiled.kernels import Real4
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector, store_vector
 from sparkdl.ops.fast.direct import allocate_padded_image
 from sparkdl.ops.fast.images import copy_padded

@@ -13,8 +13,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Index1, Index2, Real1, Real3, Real4, inline, kernel, supports_dtypes
+from sparkdl.compiled import Index1, Index2, Real1, inline, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES, has_avx512
+from sparkdl.compiled.kernels import Real3, Real4
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, prefetch, store_vector
 from sparkdl.compiled.tiles import build_row_loop_intrinsic, build_tile_intrinsic
 from sparkdl.ops.activation import FUSED_ACTIVATIONS, activate_in_place

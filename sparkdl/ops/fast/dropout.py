@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Bool1, Real, Real1, kernel, supports_dtypes
+from sparkdl.compiled import Real1, kernel, supports_dtypes
+from sparkdl.compiled.kernels import Bool1, Real
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,

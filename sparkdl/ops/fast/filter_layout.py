@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real2, Real3, kernel, supports_dtypes
+from sparkdl.compiled import Real2, kernel, supports_dtypes
+from sparkdl.compiled.kernels import Real3
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, prefetch, store_vector
 from sparkdl.ops.fast.blocking import copy_transposed
 from sparkdl.ops.scratch import get_scratch_buffer

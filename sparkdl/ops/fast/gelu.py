@@ -9,7 +9,8 @@ import numpy as np
 from numpy.polynomial import chebyshev
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
+from sparkdl.compiled import Real1, kernel, supports_dtypes
+from sparkdl.compiled.kernels import Real, float32_kernel
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,

@@ -12,8 +12,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Index1, Real1, Real4, kernel, supports_dtypes
+from sparkdl.compiled import Index1, Real1, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES
+from sparkdl.compiled.kernels import Real4
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector, store_vector
 from sparkdl.ops.fast.matmul import get_matmul_workspace
 from sparkdl.ops.fast.products import AVX512, clear_prefetch_queue, multiply_in_tiles

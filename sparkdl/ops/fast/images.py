@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real3, inline
+from sparkdl.compiled import inline
+from sparkdl.compiled.kernels import Real3
 from sparkdl.compiled.simd import (
     count_lanes,
     get_pointer,

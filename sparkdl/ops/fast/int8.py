@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Byte2, Index1, Real1, Real2, Real4, inline, kernel_without_fastmath, supports_dtypes
+from sparkdl.compiled import Index1, Real1, Real2, inline, supports_dtypes
 from sparkdl.compiled.blas import get_blas_substitutes, get_product_helpers, run_in_parts
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic, get_int8_register_bytes, has_vnni
 from sparkdl.compiled.emitter import BYTES
-from sparkdl.compiled.kernels import exact_inline
+from sparkdl.compiled.kernels import Byte2, Real4, exact_inline, kernel_without_fastmath
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,

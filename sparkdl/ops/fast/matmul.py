@@ -16,22 +16,11 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import (
-    Operand1,
-    Operand2,
-    Pointer,
-    Real1,
-    Strided3,
-    get_entry_point,
-    inline,
-    kernel,
-    subroutine,
-    supports_dtypes,
-)
+from sparkdl.compiled import Real1, inline, kernel, subroutine, supports_dtypes
 from sparkdl.compiled.blas import get_product_helpers, is_batch_invariant, is_blas_single_threaded, run_in_parts
 from sparkdl.compiled.dispatch import import_kernels
 from sparkdl.compiled.fingerprint import cpu_features, cpu_name
-from sparkdl.compiled.kernels import get_subroutine_address
+from sparkdl.compiled.kernels import Operand1, Operand2, Pointer, Strided3, get_entry_point, get_subroutine_address
 from sparkdl.compiled.precision import Precision, get_amx_mode, use_precision, uses_amx, uses_bfloat16
 from sparkdl.compiled.simd import call_by_address, count_lanes, get_pointer, load_vector, store_vector
 from sparkdl.ops.fast.bfloat16 import multiply_in_bfloat16, pack_right_operand

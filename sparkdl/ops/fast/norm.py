@@ -12,7 +12,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import Double2, Real2, inline, kernel, supports_dtypes
+from sparkdl.compiled import Real2, inline, kernel, supports_dtypes
+from sparkdl.compiled.kernels import Double2
 from sparkdl.compiled.simd import (
     add_to_float64,
     count_lanes,

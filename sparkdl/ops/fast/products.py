@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl.compiled import Operand1, Operand2, Operand3, Pointer, inline, subroutine
+from sparkdl.compiled import inline, subroutine
 from sparkdl.compiled.emitter import BYTES, has_avx512
+from sparkdl.compiled.kernels import Operand1, Operand2, Operand3, Pointer
 from sparkdl.compiled.simd import as_int64_pointer, count_lanes, get_address
 from sparkdl.compiled.tiles import build_row_loop_intrinsic
 

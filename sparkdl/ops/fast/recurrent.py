@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, get_entry_point, inline
+from sparkdl.compiled import Real1, Real2, inline
+from sparkdl.compiled.kernels import Real3, float32_kernel, get_entry_point
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.compiled.simd import (
     call_by_address,

@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
+from sparkdl.compiled import Index1, Real1, Real2, inline
+from sparkdl.compiled.kernels import Double1, Real, float32_kernel
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,

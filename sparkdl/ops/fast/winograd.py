@@ -10,18 +10,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import (
-    Real1,
-    Real2,
-    Real4,
-    Strided3,
-    Strided4,
-    get_entry_point,
-    inline,
-    kernel,
-    subroutine,
-    supports_dtypes,
-)
+from sparkdl.compiled import Real1, Real2, inline, kernel, subroutine, supports_dtypes
+from sparkdl.compiled.kernels import Real4, Strided3, Strided4, get_entry_point
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector
 from sparkdl.compiled.tiles import build_winograd_transform_intrinsic
 from sparkdl.ops.fast.matmul import get_matmul_workspace

@@ -13,7 +13,8 @@ from itertools import pairwise
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import allgather, chunk_bounds
+from sparkdl.comm import allgather
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies.allreduce._replicas import LockstepSteps

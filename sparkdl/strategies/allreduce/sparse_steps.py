@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import allgatherv, recursive_doubling_allreduce
+from sparkdl.comm.collectives import allgatherv, recursive_doubling_allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps, gather_rank_state, split_rank_state
 from sparkdl.optim.blocks import norm
 from sparkdl.strategies.allreduce._replicas import AllReduceSteps

@@ -9,7 +9,8 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl.backends.base import TaskSlots
-from sparkdl.comm.compress import Compressor, Uncompressed, estimate_compression_traffic
+from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.comm.compress.traffic import estimate_compression_traffic
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce import reduction
@@ -131,10 +132,12 @@ class AllReduce(PeerStrategy):
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
+        from sparkdl.simulate.synchronous import SimulatedAllReduce
+
         if self.shard_optimizer:
-            return simulate.SimulatedAllReduce("ring")
+            return SimulatedAllReduce("ring")
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
-        return simulate.SimulatedAllReduce(self.algorithm, bucket_bytes, self.compressor)
+        return SimulatedAllReduce(self.algorithm, bucket_bytes, self.compressor)
 
     def _exchanges_all_to_all(self, task: FitSpec) -> bool:
         return task.training.virtual_workers is not None or self.compressor.route == "two_phase"

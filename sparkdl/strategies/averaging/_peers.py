@@ -12,8 +12,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import GroupMembership
-from sparkdl.comm import Transport, allgatherv, allreduce
-from sparkdl.comm.compress import BFloat16, Compressor, Uncompressed, compressed_allreduce
+from sparkdl.comm import Transport, allreduce
+from sparkdl.comm.collectives import allgatherv
+from sparkdl.comm.compress import BFloat16, Compressor, Uncompressed
+from sparkdl.comm.compress.exchange import compressed_allreduce
 from sparkdl.comm.compress.stochastic import ScatteredQSGD
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.subgroup import Subgroup
@@ -35,8 +37,9 @@ from sparkdl.strategies.averaging.rounds import (
     ChangedEmbeddingRowTracker,
     compute_mean_learning_rate,
 )
-from sparkdl.train import EmbeddingWorkingSet, StepStats
+from sparkdl.train import StepStats
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.weight_average import select_average, without_average
 
 # By bits per value. None of them keeps state, so a message may cover any embedding rows, and each leaves a 0 exact.

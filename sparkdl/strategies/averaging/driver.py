@@ -23,18 +23,10 @@ from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.strategies._local_steps import drop_replicas
 from sparkdl.strategies.averaging.rounds import AveragingRoundState, compute_mean_learning_rate
 from sparkdl.strategies.tree_aggregate import DriverSteps, choose_tree_depth
-from sparkdl.train import (
-    EmbeddingWorkingSet,
-    FitSpec,
-    PartialResult,
-    StepResult,
-    StepStats,
-    StepVector,
-    TrainingLoop,
-    TrainState,
-    get_cached_shard_worker,
-)
+from sparkdl.train import FitSpec, PartialResult, StepResult, StepStats, StepVector, TrainingLoop, TrainState
 from sparkdl.train.sparse.exchange import EmbeddingExchange
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
+from sparkdl.train.step.gradient import get_cached_shard_worker
 from sparkdl.train.weight_average import select_average, without_average
 
 OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state

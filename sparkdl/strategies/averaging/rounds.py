@@ -10,7 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgatherv
+from sparkdl.comm import Transport
+from sparkdl.comm.collectives import allgatherv
 from sparkdl.nn import Model
 from sparkdl.optim import OuterOptimizer
 from sparkdl.train import FitSpec, TrainState

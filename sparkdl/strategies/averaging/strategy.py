@@ -149,10 +149,12 @@ class ModelAveraging(PeerStrategy):
 
     def _simulate(self, period: int, optimizer_state: str, bits: int) -> simulate.SimulatedStrategy:
         # The synchronous warm-up is not modeled.
+        from sparkdl.simulate.synchronous import SimulatedAveraging, SimulatedDriverAggregation
+
         if self.through == "driver":
-            return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, period, slots=True)
+            return SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, period, slots=True)
         compressor = self.compressor if bits == EXACT_BITS else QUANTIZERS[bits]
-        return simulate.SimulatedAveraging(period, self.algorithm, compressor, slots=optimizer_state == "average")
+        return SimulatedAveraging(period, self.algorithm, compressor, slots=optimizer_state == "average")
 
     @property
     def _is_plain(self) -> bool:

@@ -15,7 +15,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgatherv
+from sparkdl.comm import Transport
+from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.mixing import measure_distance_from_mean
 from sparkdl.comm.transport.base import wait_for_all
@@ -23,8 +24,9 @@ from sparkdl.core.gossip import Peers
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies._local_steps import adapt_to_replicas
-from sparkdl.train import EmbeddingWorkingSet, StepStats
+from sparkdl.train import StepStats
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.weight_average import refresh_lag, select_average, without_average
 
 TAG = 0

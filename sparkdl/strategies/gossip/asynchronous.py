@@ -11,8 +11,7 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport
-from sparkdl.comm.gossip import BipartitePairing, notify_averaging_done
-from sparkdl.comm.gossip.pairwise import answer_exchange, start_exchange
+from sparkdl.comm.gossip.pairwise import BipartitePairing, answer_exchange, notify_averaging_done, start_exchange
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer, ServiceThread

@@ -18,6 +18,9 @@ from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.comm.gossip.mixing import compressed_gossip_average, init_compressed_gossip_state, push_sum_average
+from sparkdl.comm.gossip.pairwise import BipartitePairing
+from sparkdl.comm.gossip.weights import check_topology, mixing_matrix
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.core import gossip as core
 from sparkdl.defaults.local_steps import EXACT_BITS
@@ -110,7 +113,7 @@ class Gossip(PeerStrategy):
             return
         steps = range(1 if self.topology.static else LOOK_AHEAD)
         try:
-            gossip.check_topology(self.topology, workers, steps, "column" if self.push_sum else "metropolis")
+            check_topology(self.topology, workers, steps, "column" if self.push_sum else "metropolis")
         except ValueError as e:
             raise ConfigError(f"strategy.topology is not a valid gossip graph for {workers} workers: {e}") from e
 
@@ -133,9 +136,11 @@ class Gossip(PeerStrategy):
         return self._simulate(period, self._count_vectors(grown, workers))
 
     def _simulate(self, period: int, vectors: float) -> simulate.SimulatedStrategy:
+        from sparkdl.simulate.gossip import SimulatedAsyncGossip, SimulatedGossip
+
         if self.asynchronous:
-            return simulate.SimulatedAsyncGossip(gossip.BipartitePairing(self.seed), period, vectors=vectors)
-        return simulate.SimulatedGossip(self.topology, period, self.compressor, self.listen, vectors=vectors)
+            return SimulatedAsyncGossip(BipartitePairing(self.seed), period, vectors=vectors)
+        return SimulatedGossip(self.topology, period, self.compressor, self.listen, vectors=vectors)
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         # The survivors keep their weights, and the replacement worker starts from their mean.
@@ -150,7 +155,7 @@ class Gossip(PeerStrategy):
             return _GossipTrainer(self, context)
         period = self._choose_period(context.task, context.comm.size)
         bits = self._choose_bits(context.task, context.comm.size)
-        return AsyncGossipTrainer(period, bits, gossip.BipartitePairing(self.seed), context)
+        return AsyncGossipTrainer(period, bits, BipartitePairing(self.seed), context)
 
     @property
     def _is_plain(self) -> bool:
@@ -198,7 +203,7 @@ def _count_hops(topology: gossip.Topology, size: int) -> int:
     for hops in range(MAX_HOPS):
         if np.linalg.norm(shares - 1 / size) <= EVEN / size:
             return hops
-        shares = gossip.mixing_matrix(topology, size, hops) @ shares
+        shares = mixing_matrix(topology, size, hops) @ shares
     return MAX_HOPS
 
 
@@ -225,7 +230,7 @@ class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():
             segments = task.model.layout.trainable_segments
-            self._memory = gossip.init_compressed_gossip_state(strategy.compressor, run.params, segments)
+            self._memory = init_compressed_gossip_state(strategy.compressor, run.params, segments)
         self._changed_rows = NO_ROWS if is_sparse else None  # the mean marks the rows
         if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params
             restore_compressor_states([self._memory], context)
@@ -275,11 +280,11 @@ class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
         turn = run.step // self._period  # the same on all ranks, before an update as after it
         if strategy.push_sum:
             run.params *= float(self._weight[0])
-            self._weight[0] = gossip.push_sum_average(t, topology, run.params, float(self._weight[0]), turn)
+            self._weight[0] = push_sum_average(t, topology, run.params, float(self._weight[0]), turn)
             run.params /= float(self._weight[0])
         elif self._memory:
             seed = self.context.task.training.seed
-            gossip.compressed_gossip_average(
+            compressed_gossip_average(
                 t, topology, strategy.compressor, run.params, self._memory, seed, turn, strategy.rate
             )
         else:

@@ -23,16 +23,9 @@ from sparkdl.strategies.lbfgs.solver import Solver, allocate_curvature_history, 
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.strategies.tree_aggregate import DriverSteps, TreeAggregate, choose_tree_depth
-from sparkdl.train import (
-    Callback,
-    FitSpec,
-    PartialResult,
-    StepResult,
-    StepVector,
-    TrainingLoop,
-    TrainState,
-    get_cached_shard_worker,
-)
+from sparkdl.train import FitSpec, PartialResult, StepResult, StepVector, TrainingLoop, TrainState
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.step.gradient import get_cached_shard_worker
 
 
 @dataclass(frozen=True)
@@ -113,9 +106,9 @@ class LBFGS(PeerStrategy):
         return super().traits._replace(is_full_batch=True, adapt_task=self.to_full_batch_spec)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        return (
-            TreeAggregate().simulated(workers) if self.through == "driver" else simulate.SimulatedAllReduce("auto", 0)
-        )
+        from sparkdl.simulate.synchronous import SimulatedAllReduce
+
+        return TreeAggregate().simulated(workers) if self.through == "driver" else SimulatedAllReduce("auto", 0)
 
 
 def _check_model_is_deterministic(task: FitSpec, params: Array) -> None:

@@ -12,8 +12,9 @@ import numpy as np
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import ShardHandle
 from sparkdl.resources import BASE_BYTES, available_memory
-from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedStrategy, simulate
-from sparkdl.simulate.cluster import OPERATIONS_PER_S
+from sparkdl.simulate import SimulatedStrategy
+from sparkdl.simulate.cluster import OPERATIONS_PER_S, Cluster, ComputeTimeModel
+from sparkdl.simulate.run import simulate
 from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Partitioning
 
 

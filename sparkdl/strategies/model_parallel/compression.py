@@ -8,9 +8,9 @@ from zlib import crc32
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import chunk_bounds
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.base import is_finite
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import MEMORY, CompressedGradientReducer
 from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer

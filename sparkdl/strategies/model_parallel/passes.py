@@ -24,7 +24,7 @@ from sparkdl.strategies.model_parallel.microbatches import MicrobatchSplitter
 from sparkdl.strategies.model_parallel.rows import TensorParallelExchange
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, PipelinePass
 from sparkdl.strategies.model_parallel.stage import Stage
-from sparkdl.train import Profile
+from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.step.gradient import DROPOUT
 
 Batch = tuple[Array, Array, Array | None]

@@ -10,7 +10,9 @@ from typing import Literal
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, allreduce, alltoallv, chunk_bounds, reduce_scatter
+from sparkdl.comm import Transport, allgather, allreduce, reduce_scatter
+from sparkdl.comm.collectives import alltoallv
+from sparkdl.core.ring_allreduce import chunk_bounds
 
 
 class TensorParallelExchange:

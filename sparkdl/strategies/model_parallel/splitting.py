@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 
 from sparkdl import nn
 from sparkdl._typing import Shape
-from sparkdl.comm import chunk_bounds
+from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.errors import ConfigError
 from sparkdl.nn.containers.sequential import NamedSublayer

@@ -11,7 +11,8 @@ from typing import Literal
 import numpy as np
 
 from sparkdl.backends.base import Backend, Shards, TaskSlots
-from sparkdl.comm.compress import Compressor, Uncompressed, estimate_compression_traffic
+from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.comm.compress.traffic import estimate_compression_traffic
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB
@@ -19,7 +20,8 @@ from sparkdl.distributed.reduce.reduction import shift_segment_offsets_to_zero
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
-from sparkdl.simulate import SimulatedPipeline, SimulatedStrategy
+from sparkdl.simulate import SimulatedStrategy
+from sparkdl.simulate.pipeline import SimulatedPipeline
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, measure_available_memory

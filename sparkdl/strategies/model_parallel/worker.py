@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, recursive_doubling_allreduce
+from sparkdl.comm import Transport
+from sparkdl.comm.collectives import recursive_doubling_allreduce
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps

@@ -21,8 +21,8 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.strategies.multi_site.mirror import CrossSiteWeightShard
-from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
+from sparkdl.strategies.parameter_server.strategy import ParameterServer
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import StepResult

@@ -13,8 +13,9 @@ from sparkdl.distributed.pool.protocol import BLOCK, GRADIENT, VALIDATE, Work
 from sparkdl.optim.blocks import norm
 from sparkdl.strategies.parameter_server.node import _append_trace
 from sparkdl.strategies.parameter_server.weights import Damping, Event, _compute_damping_factor
-from sparkdl.train import Profile, StepResult, StepRunner, StepStats, StepVector, TrainingLoop, TrainState, apply_update
+from sparkdl.train import StepResult, StepRunner, StepStats, StepVector, TrainingLoop, TrainState, apply_update
 from sparkdl.train.deterministic.tree_sum import TreeSum
+from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.step.relay import RowRelay
 from sparkdl.train.update import ParameterShard, get_optimizer_at
 

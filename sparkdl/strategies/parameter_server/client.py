@@ -12,12 +12,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed, create_message_rng
+from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed
+from sparkdl.comm.compress.exchange import create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.base import wait_for_all
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactorCollector
-from sparkdl.train import EmbeddingWorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step.divisor import Divisor
 
 TAG = 0

@@ -16,8 +16,9 @@ from sparkdl.optim.blocks import norm
 from sparkdl.strategies.parameter_server.client import PushTotals
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.slices import ServerSettings
-from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepStats, StepVector
+from sparkdl.train import PartialResult, StepStats, StepVector
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.update import check_finite_or_record_skip, learning_rate
 
 

@@ -11,7 +11,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.compress import Compressor, CompressorState, Uncompressed
+from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import restore_compressor_states
 from sparkdl.distributed.reduce.sharded_optimizer import compute_shard_boundaries, restrict_segments_to_range

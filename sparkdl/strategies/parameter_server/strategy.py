@@ -25,7 +25,8 @@ from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.strategies.parameter_server.worker import AsyncParameterServerTrainer, BoundedStalenessTrainer
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
-from sparkdl.train import FitSpec, Training, TrainingLoop, TrainState
+from sparkdl.train import FitSpec, TrainingLoop, TrainState
+from sparkdl.train.config import Training
 
 
 @dataclass(frozen=True)
@@ -188,8 +189,10 @@ class ParameterServer(PeerStrategy):
             loop.run_remaining_epochs(steps)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
+        from sparkdl.simulate.server import SimulatedServers
+
         consistency = "bsp" if self.is_bulk_synchronous else self.consistency
-        return simulate.SimulatedServers(
+        return SimulatedServers(
             consistency,
             self.staleness,
             1 if self._is_on_driver else self.servers or workers,

@@ -23,7 +23,7 @@ from sparkdl.strategies.parameter_server.client import TAG, Dtypes, PushTotals, 
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
 from sparkdl.strategies.parameter_server.weights import ShardState, Update, WeightShard, WorkerPush
-from sparkdl.train import EmbeddingWorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
 UpdateOf = Callable[[Array, dict[str, Array], Sequence[ParameterSegment]], Update]
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import allgatherv
+from sparkdl.comm.collectives import allgatherv
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.train.metrics import MetricSet
+from sparkdl.train.metrics.metric_set import MetricSet
 from sparkdl.train.state import TrainState
 
 MonitorMode = Literal["auto", "min", "max"]

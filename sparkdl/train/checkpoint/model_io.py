@@ -46,7 +46,8 @@ from sparkdl.train.checkpoint.warm_start import (
     read_pretrained_encoders,
 )
 from sparkdl.train.history import History
-from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
+from sparkdl.train.metrics import Metric
+from sparkdl.train.metrics.metric_set import METRICS, decode_metric, encode_metric
 
 log = logging.getLogger(__name__)
 

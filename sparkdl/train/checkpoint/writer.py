@@ -18,7 +18,7 @@ import numpy as np
 
 import sparkdl
 from sparkdl._typing import Array
-from sparkdl.compiled import describe_kernel_backend
+from sparkdl.compiled.dispatch import describe_kernel_backend
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files

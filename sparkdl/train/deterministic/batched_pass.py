@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.blas import batch_invariant_matmul
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers.fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward

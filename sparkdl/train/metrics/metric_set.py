@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl._text import MACRO_AVERAGES, format_names
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.codec import ClassRegistry, Schema
+from sparkdl.codec.schema import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import (
     AsinhScaled,
@@ -24,10 +24,10 @@ from sparkdl.nn import (
     PerStep,
     Standardized,
     TokenMean,
-    unwrap_loss,
 )
 from sparkdl.nn.losses.pixels import PerPosition
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics._perplexity import Perplexity
 from sparkdl.train.metrics.base import Metric

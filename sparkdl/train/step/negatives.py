@@ -22,7 +22,7 @@ from sparkdl.data import ShardReader
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.losses.contrastive import GROUP_SIZE
 from sparkdl.train.config import FitSpec
-from sparkdl.train.metrics import MetricSet
+from sparkdl.train.metrics.metric_set import MetricSet
 from sparkdl.train.step.hooks import Minibatch
 
 

@@ -14,7 +14,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
 from sparkdl.dashboard.page import extract_embedded_report_data
-from sparkdl.data import LabelMap
+from sparkdl.data.labels import LabelMap
 from sparkdl.errors import ConfigError, DataError
 from tests.support.browser import opened
 from tests.support.pretrained import WORDS, write_classifier

@@ -11,12 +11,14 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import Callback, EarlyStopping
 from sparkdl.api.training import refit
 from sparkdl.apps.tabular import backtest, bags
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.stats import time_split
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.train import INTERRUPTED, Callback, EarlyStopping, TimeBudget
+from sparkdl.train import TimeBudget
+from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.tuning import search
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -252,8 +252,9 @@ def test_only_the_built_in_overlaps_are_maximized():
 
 @pytest.mark.long
 def test_stored_masks_are_monitored(spark, model, rows):
+    from sparkdl.lake.monitoring.measuring import VALUES
     from sparkdl.lake.monitoring.reference import create_label_scorer
-    from sparkdl.lake.monitoring.rows import VALUES, add_prediction_values
+    from sparkdl.lake.monitoring.rows import add_prediction_values
 
     stored = add_prediction_values(model.transform(spark.createDataFrame(rows)), "prediction")
     scorer = create_label_scorer(model, None)

@@ -16,7 +16,8 @@ import sparkdl
 from sparkdl import DataSpec, nn, pretrained
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.planner.local_step import measure_step_time
-from sparkdl.train.metrics import MatchAccuracy, MetricSet
+from sparkdl.train import MetricSet
+from sparkdl.train.metrics import MatchAccuracy
 from tests.support.commands import require_success
 from tests.support.pretrained import GOLDEN, WORDS, run_transformers
 

@@ -14,9 +14,13 @@ pytestmark = pytest.mark.long
 from torch import nn as tnn  # noqa: E402
 from torch.nn import functional as F  # noqa: E402
 
-from sparkdl import nn  # noqa: E402
 from sparkdl.errors import ConfigError  # noqa: E402
-from sparkdl.nn.torch.losses import Targets, import_loss  # noqa: E402
+from sparkdl.nn.codec import (
+    decode_loss,
+    encode,
+)
+from sparkdl.nn.losses.probing import Targets
+from sparkdl.nn.torch.losses import import_loss  # noqa: E402
 
 RNG = np.random.default_rng(0)
 WEIGHT = torch.tensor([0.5, 2.0, 0.0], dtype=torch.float64)
@@ -81,7 +85,7 @@ def test_value_and_gradient_after_a_round_trip(name):
     expected = function(outputs, torch.tensor(y))
     expected.backward()
     imported = import_loss(function, outputs.detach(), Targets(y.shape[1:]))
-    loss = nn.decode_loss(json.loads(json.dumps(nn.encode(imported), allow_nan=False)))
+    loss = decode_loss(json.loads(json.dumps(encode(imported), allow_nan=False)))
     assert (loss.target == "classes") == (y is CLASSES)
     total, weight, dz = loss(z, y, None)
     np.testing.assert_allclose(total / weight, expected.item(), rtol=1e-6)

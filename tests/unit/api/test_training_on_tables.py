@@ -11,17 +11,17 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec
-from sparkdl.api import CheckpointPlan
+from sparkdl import CheckpointPlan, DataSpec, EarlyStopping, Training
 from sparkdl.apps.tabular.preset import TabularModelPreset
-from sparkdl.data import Category, Number, TableEncoder
+from sparkdl.data import Category, Number
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.defaults.components import FitComponents
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import MSE, MemberMean, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, AdamW, WarmUp
 from sparkdl.strategies import AllReduce
-from sparkdl.train import EarlyStopping, Training
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -109,7 +109,7 @@ def test_version_1_keeps_the_released_hyperparameters() -> None:
     )
     assert (values.training.epochs, values.training.batch_size) == (3, 256)
     for classes, smoothing in ((2, 0.0), (3, 0.1)):
-        labels = sparkdl.data.LabelMap(tuple(range(classes)))
+        labels = LabelMap(tuple(range(classes)))
         loss = TabularModelPreset().fill_unset_components(replace(info, labels=labels), given).loss
         assert loss == MemberMean(SoftmaxCrossEntropy(label_smoothing=smoothing))
 

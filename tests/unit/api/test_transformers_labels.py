@@ -9,7 +9,9 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl.config import ModelConfig, settings
+from sparkdl.config import settings
+from sparkdl.config.choices import ModelConfig
+from sparkdl.nn.losses.standardized import unwrap_loss
 from tests.support.commands import require_success
 
 torch = pytest.importorskip("torch")
@@ -102,8 +104,7 @@ def test_a_configured_function_follows_the_names():
 
 
 def test_a_search_follows_the_names():
-    from sparkdl.samplers import GridSearch
-    from sparkdl.tuning import search
+    from sparkdl.tuning import GridSearch, search
 
     rows = pd.DataFrame({"x": X, "y": NAMES * 8})
     spec = DataSpec("x", "y")
@@ -116,7 +117,7 @@ def test_a_search_follows_the_names():
 )
 def test_the_short_call_prefers_the_own_loss(power, loss, expected):
     model = fit({"x": X, "y": np.linspace(0, 1, 24)}, OwnLoss(power), label="y", loss=loss)
-    assert type(nn.unwrap_loss(model.model.loss)) is expected
+    assert type(unwrap_loss(model.model.loss)) is expected
 
 
 def test_sample_weights_rule_out_an_own_loss_of_the_whole_batch():

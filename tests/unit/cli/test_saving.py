@@ -18,7 +18,8 @@ import sparkdl
 from sparkdl.cli import job
 from sparkdl.cli.commands import predict
 from sparkdl.cli.saving import check_output_paths
-from sparkdl.config import OutputConfig, from_dict
+from sparkdl.config import from_dict
+from sparkdl.config.sections import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train import FitSpec
 

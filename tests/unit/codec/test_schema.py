@@ -11,7 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, FlattenKeysMarker, Schema, format_value, resolve_path
+from sparkdl.codec.annotations import FlattenKeysMarker
+from sparkdl.codec.location import ConfigLocation, format_value, resolve_path
+from sparkdl.codec.schema import ClassRegistry, Codec, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.fields import FRACTION, PATH, POSITIVE, Interval
 from tests.support.case_groups import within

@@ -18,28 +18,16 @@ from sparkdl.comm.checker import (
     run_symbolically,
 )
 from sparkdl.comm.executor import MAX_IN_FLIGHT, OpCode, compile_schedule
-from sparkdl.comm.schedules import (
-    ALLREDUCE,
-    HierarchicalSchedule,
-    Recv,
-    RerootedSchedule,
-    RingAllgather,
-    RingReduceScatter,
-    ScheduleStep,
-    Send,
-    chain_broadcast,
-    chain_reduce,
-    chunk_bounds,
-    dissemination_schedule,
-    list_schedule_steps,
-    rabenseifner_schedule,
-    restrict_schedule_to_ranks,
-    ring_schedule,
-    split_range,
-    tree_broadcast,
-    tree_reduce,
-)
+from sparkdl.comm.schedules import ALLREDUCE, Recv, ScheduleStep, Send, tree_reduce
+from sparkdl.comm.schedules.barrier import dissemination_schedule
+from sparkdl.comm.schedules.base import RerootedSchedule, list_schedule_steps, restrict_schedule_to_ranks, split_range
+from sparkdl.comm.schedules.chain import chain_broadcast, chain_reduce
+from sparkdl.comm.schedules.halving import rabenseifner_schedule
+from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
+from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
+from sparkdl.comm.schedules.tree import tree_broadcast
 from sparkdl.comm.topology import RankPlacement
+from sparkdl.core.ring_allreduce import chunk_bounds, ring_schedule
 from tests.support.case_groups import within
 
 by_name = pytest.mark.parametrize("name", ALLREDUCE)

@@ -10,8 +10,10 @@ import pytest
 
 from sparkdl.comm import compress
 from sparkdl.comm.collectives import allreduce
-from sparkdl.comm.compress import compressed_allreduce, estimate_compression_traffic, powersgd
+from sparkdl.comm.compress import powersgd
+from sparkdl.comm.compress.exchange import compressed_allreduce
 from sparkdl.comm.compress.packing import count_packed_bytes, pack_codes, reshape_to_blocks, unpack_codes
+from sparkdl.comm.compress.traffic import estimate_compression_traffic
 from sparkdl.comm.transport.metered import MeteredTransport
 from tests.support.ranks import group, run
 

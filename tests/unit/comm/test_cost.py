@@ -16,7 +16,8 @@ from sparkdl.comm.cost import (
     shared_memory_allreduce_cost,
     simulate_schedule_seconds,
 )
-from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, Recv, ScheduleStep, Send
+from sparkdl.comm.schedules import ALLREDUCE, Recv, ScheduleStep, Send
+from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.topology import RankPlacement
 
 ETHERNET = LinkCost(alpha=30e-6, beta=4e-10, gamma=1e-10)

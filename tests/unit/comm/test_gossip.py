@@ -10,25 +10,29 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import compress, gossip, in_process_group
-from sparkdl.comm.gossip import (
-    BipartitePairing,
-    Neighbours,
-    Topology,
-    check_ranks_agree_on_topology,
-    check_topology,
+from sparkdl.comm.gossip import Topology
+from sparkdl.comm.gossip.base import Neighbours
+from sparkdl.comm.gossip.exchange import Mixer
+from sparkdl.comm.gossip.mixing import (
     compressed_gossip_average,
     consensus_distance,
     gossip_average,
     init_compressed_gossip_state,
-    mixing_matrix,
-    mixing_weights,
-    notify_averaging_done,
     push_sum_average,
+)
+from sparkdl.comm.gossip.pairwise import (
+    BipartitePairing,
+    notify_averaging_done,
     request_average,
     serve_averaging_request,
+)
+from sparkdl.comm.gossip.weights import (
+    check_ranks_agree_on_topology,
+    check_topology,
+    mixing_matrix,
+    mixing_weights,
     spectral_gap,
 )
-from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.core.gossip import find_peers
 from tests.support.ranks import group, on_ranks, run
 

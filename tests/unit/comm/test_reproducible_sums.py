@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from sparkdl.comm import AllReducer, Transport, allreduce
+from sparkdl.comm import Transport, allreduce
 from sparkdl.comm.arena_allreduce import matches_recursive_doubling_sum_order
+from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.topology import RankPlacement
 from tests.support.ranks import group, on_ranks
 

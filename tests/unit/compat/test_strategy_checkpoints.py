@@ -42,7 +42,7 @@ def table() -> pa.Table:
 
 
 def train(strategy: Strategy, workers: int, epochs: int, folder: Path) -> sparkdl.TrainedModel:
-    from sparkdl.api import CheckpointPlan
+    from sparkdl import CheckpointPlan
 
     return sparkdl.fit(
         table(),

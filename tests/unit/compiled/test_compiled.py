@@ -12,14 +12,8 @@ import numpy as np
 import pytest
 
 from sparkdl import compiled
-from sparkdl.compiled import (
-    are_kernels_enabled,
-    dispatch,
-    dispatch_to,
-    kernel_status,
-    supports_dtypes,
-    use_compiled_kernels,
-)
+from sparkdl.compiled import dispatch, dispatch_to, kernel_status, supports_dtypes, use_compiled_kernels
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.fingerprint import list_kernel_modules
 from sparkdl.compiled.kernels import KERNELS, Kernel
 

@@ -10,10 +10,11 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import Callback
 from sparkdl.backends import ProcessBackend
 from sparkdl.compiled import KernelStatus, use_compiled_kernels
-from sparkdl.strategies import STRATEGIES
-from sparkdl.train import Callback, TrainState
+from sparkdl.strategies.registry import STRATEGIES
+from sparkdl.train import TrainState
 
 
 class RecordKernels(Callback):

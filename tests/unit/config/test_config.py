@@ -14,18 +14,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sparkdl.codec.location import ConfigLocation
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import save_link_costs
-from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_network_speeds, to_dict
-from sparkdl.config.choices import NETWORKS
+from sparkdl.config import Config, from_dict, load, to_dict
+from sparkdl.config.choices import NETWORKS, SCHEMA
+from sparkdl.config.load import load_network_speeds
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
 from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp
-from sparkdl.simulate import ComputeTimeModel
+from sparkdl.simulate.cluster import ComputeTimeModel
 from sparkdl.strategies import Auto, TreeAggregate
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue

@@ -7,7 +7,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import get_type_hints
 
-from sparkdl.codec import list_config_keys, split_union
+from sparkdl.codec.annotations import list_config_keys, split_union
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.versions import tomllib
 

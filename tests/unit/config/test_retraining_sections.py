@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from sparkdl.config import CheckpointConfig, DataCheckThresholds, LakeConfig, from_dict, load, to_dict
+from sparkdl.config import from_dict, load, to_dict
+from sparkdl.config.retraining import DataCheckThresholds, LakeConfig
+from sparkdl.config.sections import CheckpointConfig
 from sparkdl.errors import ConfigError
 
 DATA = {"features": ["x"], "label": "y"}

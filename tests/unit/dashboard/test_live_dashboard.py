@@ -12,11 +12,11 @@ from urllib.request import urlopen
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Callback, Progress, nn
 from sparkdl.dashboard.board import DashboardRegistry
 from sparkdl.dashboard.collector import Collector
 from sparkdl.errors import DataError
-from sparkdl.train import Callback, Progress, TrainState
+from sparkdl.train import TrainState
 
 WINE = sparkdl.DataSpec(features=("alcohol", "hue"), label="cultivar", standardize=True, valid_fraction=0.2)
 

@@ -8,8 +8,9 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Number, resolve_column_storage
-from sparkdl.data.schema import match_training_storage_types
+from sparkdl import DataSpec
+from sparkdl.data import Number
+from sparkdl.data.schema import match_training_storage_types, resolve_column_storage
 from sparkdl.errors import ConfigError, DataError
 from tests.support.case_groups import within
 

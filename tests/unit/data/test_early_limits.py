@@ -11,11 +11,12 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import limits
+from sparkdl import DataSpec, limits
 from sparkdl.compiled import use_compiled_kernels
-from sparkdl.data import Category, DataSpec, write_local_shards
+from sparkdl.data import Category
 from sparkdl.data.io import decoding
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.tabular import vocabulary
 from sparkdl.errors import DataError
 

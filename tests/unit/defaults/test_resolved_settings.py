@@ -10,13 +10,13 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim, tuning
+from sparkdl import nn, optim, plan, tuning
 from sparkdl.__main__ import main
-from sparkdl.config import ModelConfig, from_dict
+from sparkdl.config import from_dict
+from sparkdl.config.choices import ModelConfig
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError
-from sparkdl.planner import plan
 from sparkdl.strategies import ModelAveraging
 from sparkdl.versions import tomllib
 from tests.support.task_cases import CASES

@@ -17,9 +17,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.comm import PeerAborted, TransportOptions
+from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport import handshake as handshake_module
 from sparkdl.comm.transport.auth import ConnectionId, RankCredentials, client_handshake
+from sparkdl.comm.transport.errors import PeerAborted
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN, Handshake
 from sparkdl.comm.transport.stream import wrap_socket
 from sparkdl.distributed.driver import coordinator

@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.comm import PeerAborted, allreduce
+from sparkdl.comm import allreduce
+from sparkdl.comm.transport.errors import PeerAborted
 from sparkdl.distributed.reduce.overlap import GradientBucketReducer, ReductionThread, bucket_bounds
 from sparkdl.nn.containers.sequential import run_backward, run_forward
 from tests.catalogue import LAYERS, LayerCase

@@ -8,8 +8,9 @@ import pytest
 
 from sparkdl.backends.base import WorkerStartupProgress
 from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsError
-from sparkdl.comm import CommError, PeerAborted, PeerLost, RendezvousError
-from sparkdl.data import ShardMissing
+from sparkdl.comm import CommError
+from sparkdl.comm.transport.errors import PeerAborted, PeerLost, RendezvousError
+from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.distributed.driver.coordinator import GONE
 from sparkdl.distributed.driver.supervisor import (
     GRACE_S,

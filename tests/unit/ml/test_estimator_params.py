@@ -11,7 +11,8 @@ import pandas as pd
 import pytest
 from pyspark.ml.param import Param
 
-from sparkdl.config import ModelConfig
+from sparkdl import Callback, EarlyStopping, Training
+from sparkdl.config.choices import ModelConfig
 from sparkdl.errors import ConfigError
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
 from sparkdl.ml.objects import build_param_object, make_param_converter
@@ -19,7 +20,7 @@ from sparkdl.nn import MSE, Dense, Huber, ReLU, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD, Adam, Clip, Cosine, Schedule, WarmUp
 from sparkdl.strategies import AllReduce, Gossip
-from sparkdl.train import Callback, EarlyStopping, TimeBudget, Training
+from sparkdl.train import TimeBudget
 from sparkdl.train.metrics import AUC
 
 ESTIMATORS = [NeuralNetworkClassifier, NeuralNetworkRegressor]

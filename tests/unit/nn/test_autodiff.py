@@ -14,6 +14,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.nn._autodiff.elementwise import BINARY_SLOPES, UNARY_SLOPES
+from sparkdl.nn.codec import decode_loss, encode
 from tests.support.case_groups import within
 
 
@@ -256,7 +257,7 @@ def test_a_number_must_be_the_mean_of_the_rows():
 
 
 def test_a_loaded_function_loss_runs_no_code():
-    loss = nn.decode_loss(nn.encode(nn.FunctionLoss.from_function(np.subtract)))
+    loss = decode_loss(encode(nn.FunctionLoss.from_function(np.subtract)))
     assert np.isnan(loss(np.ones((2, 1)), np.ones(2), None)[0])
 
 

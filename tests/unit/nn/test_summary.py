@@ -2,20 +2,8 @@
 
 from __future__ import annotations
 
-from sparkdl.nn import (
-    MSE,
-    BatchNorm,
-    Concat,
-    Dense,
-    Flatten,
-    Model,
-    ReLU,
-    Residual,
-    Sequential,
-    Tanh,
-    format_parameter_table,
-    summary,
-)
+from sparkdl.nn import MSE, BatchNorm, Concat, Dense, Flatten, Model, ReLU, Residual, Sequential, Tanh, summary
+from sparkdl.nn.summary import format_parameter_table
 
 NET = Sequential([Flatten(), Residual(Sequential([Dense(64), Tanh()])), Concat([Dense(10), Dense(2000)]), BatchNorm()])
 MODEL = Model(NET, MSE(), (8, 8))

@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.compiled import flat_view, use_compiled_kernels
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import batch_invariant_matmul, share_products
+from sparkdl.compiled.kernels import flat_view
 from sparkdl.ops.fast import matmul as fast
 from sparkdl.ops.matmul import add_matmul, matmul
 from tests.support.case_groups import within

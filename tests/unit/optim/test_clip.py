@@ -9,7 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.optim import Clip, clip_by_norm, clip_by_value, norm
+from sparkdl.optim import Clip
+from sparkdl.optim.blocks import norm
+from sparkdl.optim.clip import clip_by_norm, clip_by_value
 
 BAD = [math.nan, math.inf, -math.inf]
 

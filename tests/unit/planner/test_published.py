@@ -5,14 +5,11 @@ from __future__ import annotations
 import pytest
 
 from sparkdl.comm.cost import LinkCost
-from sparkdl.simulate import (
-    Cluster,
-    ComputeTimeModel,
-    SimulatedAllReduce,
-    SimulatedServers,
-    SimulatedStrategy,
-    simulate,
-)
+from sparkdl.simulate import SimulatedStrategy
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
+from sparkdl.simulate.run import simulate
+from sparkdl.simulate.server import SimulatedServers
+from sparkdl.simulate.synchronous import SimulatedAllReduce
 
 PARAMETERS = {
     "AlexNet": 61.0e6,

@@ -20,8 +20,12 @@ from sparkdl.errors import DataError
 from sparkdl.planner.local_step import StepTime, measure_step_time
 from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, simulate_scaling
 from sparkdl.planner.task import build_benchmark_fit_spec
-from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedDriverAggregation, SimulatedHogwild, simulate
-from sparkdl.strategies import STRATEGIES, AllReduce, Gossip, ModelAveraging
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
+from sparkdl.simulate.hogwild import SimulatedHogwild
+from sparkdl.simulate.run import simulate
+from sparkdl.simulate.synchronous import SimulatedDriverAggregation
+from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
+from sparkdl.strategies.registry import STRATEGIES
 from tests import catalogue
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -301,18 +305,17 @@ def test_every_strategy_can_be_simulated(case: Any) -> None:
 
 
 def test_strategies_map_to_their_simulated_counterparts() -> None:
-    from sparkdl import simulate as modes
+    from sparkdl.simulate.gossip import SimulatedGossip
+    from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedAveraging, SimulatedDriverAggregation
 
-    assert AllReduce("ring", bucket_mb=2).simulated(8) == modes.SimulatedAllReduce("ring", 2 << 20)
-    assert AllReduce().simulated(8) == modes.SimulatedAllReduce("auto", None)
-    assert AllReduce(shard_optimizer=True).simulated(8) == modes.SimulatedAllReduce("ring")
-    assert AllReduce(compressor=TopK(0.1)).simulated(8) == modes.SimulatedAllReduce("auto", None, TopK(0.1))
-    assert ModelAveraging(period=5, optimizer_state="average").simulated(8) == modes.SimulatedAveraging(
-        5, "auto", slots=True
-    )
+    assert AllReduce("ring", bucket_mb=2).simulated(8) == SimulatedAllReduce("ring", 2 << 20)
+    assert AllReduce().simulated(8) == SimulatedAllReduce("auto", None)
+    assert AllReduce(shard_optimizer=True).simulated(8) == SimulatedAllReduce("ring")
+    assert AllReduce(compressor=TopK(0.1)).simulated(8) == SimulatedAllReduce("auto", None, TopK(0.1))
+    assert ModelAveraging(period=5, optimizer_state="average").simulated(8) == SimulatedAveraging(5, "auto", slots=True)
     driven = ModelAveraging(period=5, optimizer_state="average", through="driver").simulated(8)
-    assert driven == modes.SimulatedDriverAggregation(0.1, 120e6, 5, slots=True)
-    assert Gossip(period=3, listen=7).simulated(8) == modes.SimulatedGossip(Gossip().topology, 3, listen=7)
+    assert driven == SimulatedDriverAggregation(0.1, 120e6, 5, slots=True)
+    assert Gossip(period=3, listen=7).simulated(8) == SimulatedGossip(Gossip().topology, 3, listen=7)
 
 
 def test_results_follow_the_requested_worker_counts() -> None:

@@ -17,7 +17,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, pretrained
-from sparkdl.data.tabular.column_types import Text
+from sparkdl.data import Text
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.pretrained._extra import import_optional_module

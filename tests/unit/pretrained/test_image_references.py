@@ -10,6 +10,7 @@ from PIL import Image, ImageOps
 
 from sparkdl import nn, pretrained
 from sparkdl.errors import ConfigError
+from sparkdl.pretrained.images import ImageProcessor
 from tests.support.pretrained import GOLDEN, SIZES, make_images
 
 IMAGENET = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
@@ -106,7 +107,7 @@ def test_published_timm_resnet_agrees(tmp_path):
     assert pretrained.load(tmp_path / "export").processor == encoder.processor
     # transformers reads the export, but floors the offset of the crop.
     pretrained.load(name, image_size=64).export(tmp_path / "small")
-    floored = pretrained.ImageProcessor(64, 67, 3)(files)
+    floored = ImageProcessor(64, 67, 3)(files)
     actual = pretrained.load(tmp_path / "small").embed_preprocessed(floored)
     np.testing.assert_allclose(actual, embed_with_transformers(tmp_path / "small", files), atol=1e-4)
     # The zoo's ResNet-18 reads timm's tensor names by separate code.

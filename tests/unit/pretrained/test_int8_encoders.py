@@ -15,7 +15,7 @@ import sparkdl
 from sparkdl import nn, pretrained
 from sparkdl.api.inference.spark import suggest_int8
 from sparkdl.ops.int8 import has_int8_kernel
-from sparkdl.pretrained import ImageProcessor
+from sparkdl.pretrained.images import ImageProcessor
 from tests.support.pretrained import GOLDEN, TEXTS, make_images
 
 ROWS = pd.DataFrame({"image": make_images() * 8, "label": list("abc") * 8})

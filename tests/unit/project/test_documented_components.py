@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from sparkdl.codec import ClassRegistry
+from sparkdl.codec.schema import ClassRegistry
 from sparkdl.comm.schedules import ALLREDUCE
-from sparkdl.config import SCHEMA
+from sparkdl.config.choices import SCHEMA
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim.registry import SCHEDULES
 from sparkdl.samplers.space import DISTRIBUTIONS

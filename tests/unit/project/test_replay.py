@@ -10,7 +10,7 @@ import pytest
 
 from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.data.tabular.column_types import KINDS
-from sparkdl.strategies import STRATEGIES
+from sparkdl.strategies.registry import STRATEGIES
 from sparkdl.tasks.registry import BUILT_IN
 from sparkdl.versions import tomllib
 from tests.support import quality

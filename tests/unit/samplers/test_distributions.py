@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.samplers import Distribution, Integers, LogIntegers, LogUniform, OneOf, Space, Uniform
+from sparkdl.samplers.space import Distribution, Space
+from sparkdl.tuning import Integers, LogIntegers, LogUniform, OneOf, Uniform
 
 EVENLY = (np.arange(6000) + 0.5) / 6000
 

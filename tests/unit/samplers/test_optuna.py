@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from test_samplers import PROBLEM, distance, play
 
-from sparkdl.samplers import OptunaSearch, Trial
+from sparkdl.samplers import Trial
+from sparkdl.tuning import OptunaSearch
 
 optuna = pytest.importorskip("optuna")
 

@@ -12,26 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.config import SCHEMA, ConfigLocation
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.config.choices import SCHEMA
 from sparkdl.nn import Dense, Layer, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.nn.zoo import cnn
-from sparkdl.samplers import (
-    LAYERS_KEY,
-    Evolution,
-    FinishedTrial,
-    GridSearch,
-    Integers,
-    LogUniform,
-    PopulationBased,
-    RandomSearch,
-    Sampler,
-    SearchProblem,
-    Space,
-    SuccessiveHalving,
-    Trial,
-)
+from sparkdl.samplers import FinishedTrial, Sampler, SearchProblem, Trial
+from sparkdl.samplers.evolution import LAYERS_KEY
 from sparkdl.samplers.mutations import mutate_layers
+from sparkdl.samplers.space import Space
+from sparkdl.tuning import Evolution, GridSearch, Integers, LogUniform, PopulationBased, RandomSearch, SuccessiveHalving
 
 SPACE = Space.from_dict({"optimizer.lr": LogUniform(1e-4, 1), "model.units": Integers(4, 64), "loss": ["a", "b"]})
 PROBLEM = SearchProblem(SPACE, seed=3)

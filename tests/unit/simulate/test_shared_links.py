@@ -6,7 +6,10 @@ import numpy as np
 import pytest
 
 from sparkdl.comm.cost import COSTS, LinkCost
-from sparkdl.simulate import ETHERNET, AllreduceSimulator, Cluster, ComputeTimeModel, SimulatedAllReduce, simulate
+from sparkdl.simulate.cluster import ETHERNET, Cluster, ComputeTimeModel
+from sparkdl.simulate.collective import AllreduceSimulator
+from sparkdl.simulate.run import simulate
+from sparkdl.simulate.synchronous import SimulatedAllReduce
 
 NBYTES = 4096
 ONE_SECOND = LinkCost(alpha=0.0, beta=1 / NBYTES, gamma=0.0)  # per vector

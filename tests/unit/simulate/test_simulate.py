@@ -12,17 +12,8 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import gossip
-from sparkdl.comm.compress import (
-    QSGD,
-    Float16,
-    Int8,
-    OneBit,
-    PowerSGD,
-    RandomK,
-    TopK,
-    Uncompressed,
-    estimate_compression_traffic,
-)
+from sparkdl.comm.compress import QSGD, Float16, Int8, OneBit, PowerSGD, RandomK, TopK, Uncompressed
+from sparkdl.comm.compress.traffic import estimate_compression_traffic
 from sparkdl.comm.cost import (
     COSTS,
     LinkCost,
@@ -34,26 +25,19 @@ from sparkdl.comm.cost import simulate_schedule_seconds as simulate_schedule
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.base import list_schedule_steps
 from sparkdl.comm.topology import RankPlacement
-from sparkdl.simulate import (
-    ETHERNET,
-    AllreduceSimulator,
-    Cluster,
-    ComputeTimeModel,
-    SimulatedAllReduce,
-    SimulatedAsyncGossip,
-    SimulatedAveraging,
-    SimulatedDriverAggregation,
-    SimulatedGossip,
-    SimulatedHogwild,
-    SimulatedPipeline,
-    SimulatedServers,
-    SimulatedStrategy,
-    simulate,
-)
+from sparkdl.simulate import SimulatedStrategy
 from sparkdl.simulate.choice import resolve_algorithm
+from sparkdl.simulate.cluster import ETHERNET, Cluster, ComputeTimeModel
+from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
+from sparkdl.simulate.gossip import SimulatedAsyncGossip, SimulatedGossip
+from sparkdl.simulate.hogwild import SimulatedHogwild
 from sparkdl.simulate.lockstep import ROTATIONAL, compute_finish_times, vectorize_schedule, vectorize_symmetric_schedule
+from sparkdl.simulate.pipeline import SimulatedPipeline
 from sparkdl.simulate.ports import simulate_collective_finish_times
+from sparkdl.simulate.run import simulate
+from sparkdl.simulate.server import SimulatedServers
+from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedAveraging, SimulatedDriverAggregation
 from tests.support.case_groups import within
 
 N = 25e6

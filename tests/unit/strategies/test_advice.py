@@ -6,13 +6,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from sparkdl import optim
+from sparkdl import DataSpec, Training, optim
 from sparkdl.backends import TaskSlots
-from sparkdl.data import DataSpec
 from sparkdl.defaults.local_steps import choose_policy
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies._advice import TIMED_STEPS, CommunicationMonitor, JobOverheadMonitor, advise_on_local_steps
-from sparkdl.train import Training, TrainState
+from sparkdl.train import TrainState
 from sparkdl.train.profiling.usage import ResourceUsageByRank
 
 

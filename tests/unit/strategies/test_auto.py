@@ -11,18 +11,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.api import fit
+from sparkdl import Callback, DataSpec, Training, fit
 from sparkdl.backends import LaunchedRank, LaunchHandle, LocalBackend, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
-from sparkdl.comm import RendezvousError
 from sparkdl.comm.compress import Int8
+from sparkdl.comm.transport.errors import RendezvousError
 from sparkdl.config import from_dict
-from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.nn import BatchNorm, Dense
 from sparkdl.strategies import AllReduce, Auto, Gossip, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies._advice import JobOverheadMonitor
-from sparkdl.train import Callback, Training
 from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, mlp
 

@@ -8,8 +8,9 @@ import sparkdl
 from docs.reference_pages import render_conflicts
 from sparkdl import nn, optim
 from sparkdl.errors import ConfigError
-from sparkdl.strategies import STRATEGIES, AllReduce, ModelParallel, TreeAggregate, check_compatibility
-from sparkdl.strategies.compatibility import CONFLICTS
+from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
+from sparkdl.strategies.compatibility import CONFLICTS, check_compatibility
+from sparkdl.strategies.registry import STRATEGIES
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 
 pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")

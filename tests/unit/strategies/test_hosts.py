@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from sparkdl.api import fit
+from sparkdl import DataSpec, fit
 from sparkdl.backends import TaskSlots
-from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, ModelAveraging
 from tests.support.reference import blobs, mlp

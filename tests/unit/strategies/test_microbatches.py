@@ -9,7 +9,7 @@ import pytest
 
 from sparkdl.config import from_dict
 from sparkdl.planner.task import build_benchmark_fit_spec
-from sparkdl.simulate import SimulatedPipeline
+from sparkdl.simulate.pipeline import SimulatedPipeline
 from sparkdl.strategies import ModelParallel
 
 ROWS = 256

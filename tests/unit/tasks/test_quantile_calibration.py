@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 
 import sparkdl
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks._quantile import compute_weighted_quantiles
 
 
@@ -24,7 +25,7 @@ def test_ten_rows_beyond_a_quantile_suffice_on_both_sides(rows: int, high: float
 
     below = (valid[["y"]].to_numpy() <= fit(valid).predict(valid)).sum(axis=0)
     np.testing.assert_allclose(below, [10, rows - 10], atol=2)
-    assert not any(sparkdl.nn.unwrap_loss(fit(valid[1:]).model.loss).offsets)
+    assert not any(unwrap_loss(fit(valid[1:]).model.loss).offsets)
 
 
 def test_weighted_quantiles_are_exact_at_whole_percents() -> None:

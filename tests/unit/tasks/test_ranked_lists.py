@@ -6,8 +6,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.apps.recommendation import Recommendation, histories, ranking
+from sparkdl.apps.recommendation import histories, ranking
 from sparkdl.apps.recommendation.spec import Interactions
+from sparkdl.apps.recommendation.task import Recommendation
 from sparkdl.errors import ConfigError, DataError
 
 TIMED = Interactions(time="time", window=3)

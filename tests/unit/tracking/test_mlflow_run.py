@@ -13,13 +13,13 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.api import CheckpointPlan
+from sparkdl import Callback, CheckpointPlan
 from sparkdl.cli import job
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.tracking import MlflowRun, TensorBoard
 from sparkdl.tracking.mlflow_model import build_connection_error
-from sparkdl.train import Callback, TrainState
+from sparkdl.train import TrainState
 
 mlflow = pytest.importorskip("mlflow")
 pytest.importorskip("sqlalchemy")

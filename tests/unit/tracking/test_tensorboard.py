@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import sparkdl
-from sparkdl.api import CheckpointPlan
+from sparkdl import CheckpointPlan
 from sparkdl.errors import ConfigError
 from sparkdl.tracking import TensorBoard
 from tests.support.reference import blobs, mlp

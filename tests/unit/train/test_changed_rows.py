@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import CheckpointPlan, DataSpec, Training
+from sparkdl import Callback, CheckpointPlan, DataSpec, Training
 from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.errors import ModelFormatError
@@ -26,9 +26,10 @@ from sparkdl.optim import Adam
 from sparkdl.optim.outer import SlowMo
 from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, CheckpointManager, TrainState
+from sparkdl.train import TrainState
 from sparkdl.train.checkpoint import reader as checkpoint_files
 from sparkdl.train.checkpoint.reader import read_latest_checkpoint
+from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.sparse import dirty_rows as changed_rows
 from sparkdl.train.sparse import embedding_tables as tables
 from sparkdl.train.sparse.dirty_rows import DirtyRowTracker

@@ -16,15 +16,13 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
-from sparkdl import nn
-from sparkdl.api import CheckpointPlan, TrainedModel, fit
+from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.cli import job
 from sparkdl.config import from_dict
-from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, Interrupted, TrainingError
 from sparkdl.optim import SGD, Adam, Clip, OnPlateau, StepDecay
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
-from sparkdl.train import Callback, TimeBudget, Training, TrainState
+from sparkdl.train import TimeBudget, TrainState
 from tests.support.reference import blobs, mlp, steps
 
 SPEC = DataSpec(features=("features",), label="label")

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, Training
+from sparkdl import Callback, DataSpec, Training
 from sparkdl.data import Category
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input, Inputs
@@ -21,7 +21,7 @@ from sparkdl.nn import Ctx, Dense, Embedding, Flatten, Model, ReLU, Sequential, 
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, AdaGrad, Adam, Clip, Optimizer
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, FitSpec, TrainState
+from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.sparse import embedding_tables as tables
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet

@@ -10,11 +10,10 @@ import pytest
 from test_search import people
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Training, nn
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
-from sparkdl.train import Training
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning import distill, ensemble, fit_ensemble
 from tests.support.reference import blobs

@@ -8,7 +8,9 @@ import sparkdl
 from sparkdl import pretrained
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
-from sparkdl.tuning import Evolution, TrialSettings, run_search, search
+from sparkdl.tuning import Evolution, search
+from sparkdl.tuning.search import run_search
+from sparkdl.tuning.settings import TrialSettings
 from tests.support.reference import blobs
 from tests.support.search_cases import SPEC
 from tests.support.task_cases import ENCODER, make_pairs

@@ -16,14 +16,13 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import BestModel, Training, nn
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, Interrupted, ModelFormatError, TrainingError
 from sparkdl.optim import Adam, Cosine
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.records import encode_checksummed_json
-from sparkdl.train import BestModel, Training
 from sparkdl.tuning import (
     Evolution,
     GridSearch,
@@ -32,11 +31,11 @@ from sparkdl.tuning import (
     SearchResult,
     SuccessiveHalving,
     Uniform,
-    run_search,
     search,
 )
 from sparkdl.tuning.journal import TrialJournal, TrialRecord
 from sparkdl.tuning.scheduler import TrialScheduler
+from sparkdl.tuning.search import run_search
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.versions import tomllib
 from tests.support.reference import blobs

@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.data import ShardHandle, write_local_shards
+from sparkdl.data import ShardHandle
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.shards.shard import Shard
 from sparkdl.tuning.spark_slots import copy_shard_to_local_disk
 from tests.support.reference import blobs

@@ -11,9 +11,11 @@ from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings
-from sparkdl.data import DataInfo, DataSpec, Preprocess
+from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.base import Source
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
@@ -21,9 +23,12 @@ from sparkdl.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_ru
 from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Loss, unwrap_loss
+from sparkdl.nn import Loss
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tasks.registry import TASKS, attach_task, choose_task
-from sparkdl.train import Callback, FitSpec, Metric, Training
+from sparkdl.train import FitSpec, Metric
+from sparkdl.train.callbacks.base import Callback
+from sparkdl.train.config import Training
 
 Operation = Literal["large batches", "ensembles", "distillation", "architecture search"]
 

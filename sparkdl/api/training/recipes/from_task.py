@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.api.training.recipes.base import Origin, Recipe
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents, merge_training
 from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer, Loss

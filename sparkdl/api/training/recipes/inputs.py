@@ -7,7 +7,8 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import BatchRule

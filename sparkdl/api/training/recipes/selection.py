@@ -10,8 +10,7 @@ from typing import Any
 from sparkdl.api.training.presets import PRETRAINED, Preset
 from sparkdl.api.training.recipes.base import Operation, Recipe
 from sparkdl.api.training.recipes.plain import PlainRecipe
-from sparkdl.config import ModelConfig
-from sparkdl.config.choices import NETWORKS
+from sparkdl.config.choices import NETWORKS, ModelConfig
 from sparkdl.credentials import MASK, redact
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Sequential

@@ -32,7 +32,9 @@ from sparkdl.inputs import Input
 from sparkdl.limits import MAX_RESIZED_SIDE, check_limit
 
 if TYPE_CHECKING:
-    from sparkdl.pretrained import Encoder, ImageProcessor, Tokenizer
+    from sparkdl.pretrained import Encoder
+    from sparkdl.pretrained.images import ImageProcessor
+    from sparkdl.pretrained.tokenizer import Tokenizer
 
 MAX_WORDS = 1000  # default max_length for n-grams
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
@@ -405,7 +407,7 @@ class PretrainedFeatureEncoder(Feature):
 
     def _restore_processor(self, encoder: Encoder) -> Encoder:
         """Give a reloaded encoder the image preprocessing, or the text length, that the model was trained with."""
-        from sparkdl.pretrained import ImageProcessor
+        from sparkdl.pretrained.images import ImageProcessor
 
         if isinstance(self.kind, Text) and self.kind.is_fine_tuned:
             return encoder.with_max_length(self.shape[0])

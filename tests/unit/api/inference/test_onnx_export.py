@@ -12,10 +12,10 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import DataSpec, Training
 from sparkdl.apps.tabular.preset import TabularModelPreset
-from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
+from sparkdl.data import Categories, Category, Number, Sequence
 from sparkdl.nn import MSE, BinaryCrossEntropy, Dense
-from sparkdl.train import Training
 from tests.support.scoring import predict_with_onnx
 
 ROWS = 40

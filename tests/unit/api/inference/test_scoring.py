@@ -16,16 +16,14 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import types as T
 
-from sparkdl.api import TrainedModel, fit
+from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import restore_session_time_zone
 from sparkdl.api.inference.spark import VECTOR
-from sparkdl.data import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, GlobalAvgPool, Loss, MemberDense, MemberMean, Members, Sequential
 from sparkdl.nn.losses.basic import MSE, BinaryCrossEntropy, SoftmaxCrossEntropy
 from sparkdl.tasks import OutputColumns
-from sparkdl.train import Training
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

@@ -9,11 +9,10 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec
+from sparkdl import Callback, DataSpec
 from sparkdl.__main__ import main
 from sparkdl.api.training import verdict as _verdict
 from sparkdl.errors import ConfigError
-from sparkdl.train import Callback
 from sparkdl.tuning import search
 from sparkdl.versions import tomllib
 from tests.support.commands import require_success

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Callback, EarlyStopping, nn
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.request import resolve_arguments
@@ -19,9 +19,8 @@ from sparkdl.apps.tabular import networks
 from sparkdl.apps.tabular.folds import select_fold
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.nn.bags import count_bags
-from sparkdl.samplers import GridSearch
-from sparkdl.train import Callback, EarlyStopping, TimeBudget
-from sparkdl.tuning import distill, search
+from sparkdl.train import TimeBudget
+from sparkdl.tuning import GridSearch, distill, search
 from tests.support.scoring import predict_with_onnx
 
 pytestmark = pytest.mark.long

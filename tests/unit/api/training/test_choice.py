@@ -10,7 +10,8 @@ from sparkdl.api.autoconfig.features import SKIPPING_RULES
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection
 from sparkdl.apps.tagging.task import DEFAULT_TAGGER
-from sparkdl.config import DataConfig, from_dict
+from sparkdl.config import from_dict
+from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError

@@ -22,8 +22,7 @@ from sparkdl.apps.tabular.variants import BEST_VARIANTS, Variant
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.ml import NeuralNetworkClassifier
 from sparkdl.nn.bags import count_bags
-from sparkdl.samplers import GridSearch
-from sparkdl.tuning import search
+from sparkdl.tuning import GridSearch, search
 from tests.support.commands import require_success
 
 SPEC = sparkdl.DataSpec(["a", "b"], "y")

@@ -8,6 +8,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
+from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.tuning import ensemble
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -56,7 +57,7 @@ def test_quantiles_of_groups_that_differ_by_orders_of_magnitude():
     model = sparkdl.fit(rows, {"name": "tabular", "bags": 1}, DataSpec(["group"], "y"), loss="quantile", workers=1)
     expected = np.outer([10, 1e4], np.exp(0.5 * np.array([-1.2816, 0, 1.2816])))
     np.testing.assert_allclose(model.predict({"group": ["small", "big"]}), expected, rtol=0.3)
-    assert all(nn.unwrap_loss(model.model.loss).offsets)
+    assert all(unwrap_loss(model.model.loss).offsets)
 
 
 @pytest.mark.parametrize(

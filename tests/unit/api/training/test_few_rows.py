@@ -11,11 +11,11 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, nn
+from sparkdl import Callback, DataSpec, nn
 from sparkdl.api.training import held_out, shrinkage
 from sparkdl.api.training.sample import Rows
 from sparkdl.errors import ConfigError, Interrupted
-from sparkdl.train import INTERRUPTED
+from sparkdl.train.interrupt import INTERRUPTED
 from tests.support.spark_processes import ROOT
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -36,7 +36,7 @@ def fit(rows, net=SMALL, spec=SPEC, **options):
     return sparkdl.fit(rows, net, spec, **{"workers": 1} | options)
 
 
-class KeepWeights(sparkdl.train.Callback):
+class KeepWeights(Callback):
     def end(self, run):
         self.params = run.params.copy()
 

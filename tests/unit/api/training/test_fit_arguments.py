@@ -15,16 +15,14 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import limits, nn, optim
-from sparkdl.api import TrainedModel
+from sparkdl import DataSpec, TrainedModel, Training, limits, nn, optim
 from sparkdl.cli import job
 from sparkdl.config import from_dict, load
-from sparkdl.data import Category, DataSpec, Number
+from sparkdl.data import Category, Number
 from sparkdl.data.labels import LabelMap
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage import records
 from sparkdl.strategies import AllReduce
-from sparkdl.train import Training
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

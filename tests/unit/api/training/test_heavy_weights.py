@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, nn
+from sparkdl import Callback, DataSpec, nn
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -74,7 +74,7 @@ def test_every_strategy_balances_the_classes(strategy):
 def test_the_loss_of_a_step_stays_its_weighted_mean():
     losses = []
 
-    class Record(sparkdl.train.Callback):
+    class Record(Callback):
         def step_end(self, run, logs):
             losses.append(logs["loss"])
 

@@ -16,7 +16,8 @@ import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.sample import read_weighted_rows
-from sparkdl.data import Number, write_local_shards
+from sparkdl.data import Number
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.stats import dataset, quantiles
 from sparkdl.defaults.versions import NEWEST_VERSION
 

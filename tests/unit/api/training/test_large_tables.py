@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec
+from sparkdl import Callback, DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.request import resolve_arguments
@@ -28,7 +28,6 @@ from sparkdl.defaults.columns import ENCODINGS
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import scale_to_large_batches
 from sparkdl.errors import ConfigError
-from sparkdl.train import Callback
 from tests.support.defaults import patch_default
 from tests.support.lakes import Nights
 from tests.support.scoring import predict_with_onnx

@@ -15,11 +15,11 @@ from sparkdl.apps.tabular import bags as _bags
 from sparkdl.apps.tabular import folds
 from sparkdl.cli import job, saving
 from sparkdl.config import load
-from sparkdl.data import LocalShards
+from sparkdl.data.shards.local import LocalShards
 from sparkdl.errors import Interrupted
 from sparkdl.tasks import Task
-from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.tuning import distill
 
 pytestmark = pytest.mark.usefixtures("one_core")

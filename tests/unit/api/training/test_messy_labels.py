@@ -13,14 +13,14 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, nn
+from sparkdl import DataSpec, EarlyStopping, nn
 from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.sources import materialize_shards
 from sparkdl.config import from_dict
-from sparkdl.data import Shard
 from sparkdl.data.labels import find_label_typos
 from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.pack import labeled_batch_to_arrays
+from sparkdl.data.shards.shard import Shard
 from sparkdl.data.text_labels import look_like_tag_lists
 from sparkdl.errors import DataError
 from sparkdl.lake import retrain
@@ -219,7 +219,7 @@ def test_validation_with_one_class_does_not_stop_training(caplog):
     rows = make_table([0] * 199 + [1])
     model = sparkdl.fit(rows, "tabular", DataSpec(["x"], "y"), workers=1)
     assert "no validation row has the class 1" in caplog.text
-    unstopped = sparkdl.train.EarlyStopping(patience=1000, restore_best=False)
+    unstopped = EarlyStopping(patience=1000, restore_best=False)
     expected = sparkdl.fit(rows, "tabular", DataSpec(["x"], "y"), workers=1, callbacks=[unstopped])
     np.testing.assert_array_equal(model.params, expected.params)
 

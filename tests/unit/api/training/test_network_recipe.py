@@ -7,9 +7,11 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, Training, config, nn, optim, tuning
+from sparkdl import Callback, DataSpec, Training, config, nn, optim, tuning
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.data import DataInfo, Flip, LabelMap, Preprocess
+from sparkdl.data import DataInfo, Flip
+from sparkdl.data.labels import LabelMap
+from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.stats.input_profile import measure_inputs
 from sparkdl.defaults.scaling import is_scaling_omitted
 from sparkdl.defaults.versions import NEWEST_VERSION
@@ -122,7 +124,7 @@ def test_rows_are_held_out_only_if_there_are_enough_and_the_user_chose_none(trai
 
 
 def test_resuming_is_bitwise(tmp_path):
-    class Stop(sparkdl.train.Callback):
+    class Stop(Callback):
         def epoch_end(self, run, logs):
             if run.epoch == 2:
                 run.stop("enough")

@@ -13,11 +13,11 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim
-from sparkdl.api import CheckpointPlan
+from sparkdl import Callback, CheckpointPlan, EarlyStopping, Training, nn, optim
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import AllReduce, ModelAveraging
-from sparkdl.train import Callback, EarlyStopping, StopAtValue, Training, TrainState
+from sparkdl.train import StopAtValue, TrainState
+from sparkdl.train.metrics.metric_set import METRICS
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -112,7 +112,7 @@ def test_resume_never_replaces_the_checkpoint_of_a_different_run(plan: Checkpoin
 def test_resume_allows_changes_that_do_not_affect_weights(plan: CheckpointPlan, finished: Path) -> None:
     whole = fit(epochs=5)
     shutil.copytree(finished, plan.folder)
-    metrics = (sparkdl.train.METRICS["accuracy"](),)
+    metrics = (METRICS["accuracy"](),)
     data = blobs().take(np.random.default_rng(1).permutation(60))
     training = Training(5, batch_size=10, validate_every=2, on_nonfinite="skip")
     resumed = fit(data, checkpoints=plan, training=training, workers=3, strategy=AllReduce(), metrics=metrics)
@@ -133,7 +133,7 @@ class Interrupt(Callback):
 
 def test_metrics_may_change_mid_epoch(plan: CheckpointPlan) -> None:
     fit(checkpoints=plan, callbacks=[Interrupt(8)])
-    model = fit(checkpoints=plan, metrics=[sparkdl.train.METRICS["confusion_matrix"]()])
+    model = fit(checkpoints=plan, metrics=[METRICS["confusion_matrix"]()])
     assert (model.updates, len(model.history)) == (10, 3)
 
 

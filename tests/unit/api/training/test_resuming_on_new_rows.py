@@ -7,10 +7,10 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import CheckpointPlan, DataSpec, nn
+from sparkdl import BestModel, CheckpointPlan, DataSpec, EarlyStopping, nn
 from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError
-from sparkdl.train import BestModel, EarlyStopping, StopAtValue
+from sparkdl.train import StopAtValue
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

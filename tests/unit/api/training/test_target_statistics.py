@@ -11,7 +11,7 @@ import pytest
 import tomllib
 
 import sparkdl
-from sparkdl import DataSpec
+from sparkdl import Callback, DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.request import resolve_arguments
@@ -21,9 +21,7 @@ from sparkdl.data.info import get_statistics
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT
 from sparkdl.data.tabular.target_statistics import COUNT_SCALE, SMOOTHING
 from sparkdl.errors import ConfigError
-from sparkdl.samplers import Evolution, GridSearch
-from sparkdl.train import Callback
-from sparkdl.tuning import distill, ensemble, search
+from sparkdl.tuning import Evolution, GridSearch, distill, ensemble, search
 from tests.support.lakes import Nights
 from tests.support.scoring import predict_with_onnx
 

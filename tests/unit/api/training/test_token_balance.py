@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Callback, Training, nn
 from sparkdl.api.training import sample
 from sparkdl.api.training.balance import can_balance
 from sparkdl.api.training.dataset import read_data
@@ -23,8 +23,9 @@ from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import from_dict
 from sparkdl.dashboard.metadata import describe_fit
-from sparkdl.data import DataInfo, ShardMissing, ShardReader, Text
+from sparkdl.data import DataInfo, ShardReader, Text
 from sparkdl.data.shards.balance import divide_by_tokens
+from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.data.text.lengths import RowLengths
 from sparkdl.inputs import BAG_ENTRY
 from sparkdl.planner.conditions import build_cluster_profile_from_config
@@ -32,7 +33,7 @@ from sparkdl.planner.local_step import StepTime, measure_step_time
 from sparkdl.planner.scaling import simulate_worker_counts
 from sparkdl.strategies import AllReduce, Auto, Gossip, ModelAveraging, ParameterServer, TreeAggregate
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import Callback, ShardWorker, Training
+from sparkdl.train import ShardWorker
 from sparkdl.train.step import relay
 from tests.support.pretrained import GOLDEN, WORDS
 

@@ -20,9 +20,8 @@ from sparkdl.api.training import sample as _sample
 from sparkdl.cli import job
 from sparkdl.config import load
 from sparkdl.errors import Interrupted
-from sparkdl.samplers import GridSearch
 from sparkdl.tasks.classification import Classification
-from sparkdl.tuning import distill, search
+from sparkdl.tuning import GridSearch, distill, search
 from tests.support.browser import opened
 from tests.support.pretrained import GOLDEN
 from tests.support.rating_task import Rating

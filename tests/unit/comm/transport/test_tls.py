@@ -9,9 +9,12 @@ import subprocess
 import numpy as np
 import pytest
 
-from sparkdl.comm import RendezvousError, TransportOptions, allreduce, connect
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.comm import TransportOptions, allreduce
+from sparkdl.comm.rendezvous import connect
+from sparkdl.comm.transport.errors import RendezvousError
 from sparkdl.comm.transport.tls import get_tls_factory, load_or_generate_certificate
-from sparkdl.config import SCHEMA, ConfigLocation
+from sparkdl.config.choices import SCHEMA
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import Strategy
 from tests.support.ranks import SECRET, group, on_ranks, run, thread_allgather, tls_options

@@ -7,7 +7,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.data import DataFiles, DataSpec, read_path
+from sparkdl import DataSpec
+from sparkdl.data import DataFiles, read_path
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import DataError
 from tests.support.text_files import CSV, ROWS, VARIANTS

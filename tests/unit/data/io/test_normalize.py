@@ -12,8 +12,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards, read_rows
-from sparkdl.data import Categories, Category, DataSpec, Number, Time, features_to_array, resolve_column_storage
+from sparkdl.data import Categories, Category, Number, Time
+from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.errors import ConfigError, DataError
 

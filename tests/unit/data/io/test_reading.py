@@ -13,7 +13,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.data import DataSpec, read_path, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import read_path
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.errors import ConfigError, DataError
 
 

@@ -11,7 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
-from sparkdl.data import DataFiles, DataSpec
+from sparkdl import DataSpec
+from sparkdl.data import DataFiles
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
 from tests.contract.rotation import in_rotation

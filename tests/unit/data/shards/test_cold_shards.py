@@ -10,9 +10,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Shard, write_local_shards
+from sparkdl import DataSpec
 from sparkdl.data.shards import shard
 from sparkdl.data.shards._windows import PREFETCH_BYTES, WindowReader
+from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.shards.shard import Shard
 
 
 @pytest.mark.parametrize("is_whole", [True, False])

@@ -11,10 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, ShardReader, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import Number, ShardReader
 from sparkdl.data.shards.duplicates import OccurrenceCounter
 from sparkdl.data.shards.hashing import validation_mask
-from sparkdl.data.tabular.column_types import Number
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.tabular.vocabulary import FIRST
 
 RNG = np.random.default_rng(5)

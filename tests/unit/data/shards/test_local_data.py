@@ -14,8 +14,13 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.data import BatchPlan, DataInfo, DataSpec, LabelMap, ShardReader, read_path, synthetic, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import DataInfo, ShardReader, read_path
+from sparkdl.data.labels import LabelMap
 from sparkdl.data.shards import reader as reader_module
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.synthetic import synthetic
 from sparkdl.errors import ConfigError, DataError
 
 SPEC = DataSpec(("x",), "y", shape=(3,))

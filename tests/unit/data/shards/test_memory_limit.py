@@ -13,10 +13,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import Shard, ShardHandle
+from sparkdl.data import ShardHandle
 from sparkdl.data.shards import shard as shard_module
 from sparkdl.data.shards.memory_limit import SETTING, name_memory_limit
 from sparkdl.data.shards.regroup import read_shard_blocks
+from sparkdl.data.shards.shard import Shard
 from sparkdl.data.shards.writer import ShardWriter
 from sparkdl.errors import TrainingError
 

@@ -19,7 +19,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data import DataSpec, Placement, features_to_array, resolve_column_storage
+from sparkdl import DataSpec
+from sparkdl.data import Placement
+from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.hashing import (
     assign_shards,
     combine_hashes,
@@ -29,7 +31,7 @@ from sparkdl.data.shards.hashing import (
     mix64,
     validation_mask,
 )
-from sparkdl.data.shards.pack import encode_rows_and_group_by_shard
+from sparkdl.data.shards.pack import encode_rows_and_group_by_shard, features_to_array
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.stats.dataset import DatasetStats, format_row_errors

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data import BatchPlan
+from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.errors import ConfigError, DataError
 from tests.support.case_groups import within

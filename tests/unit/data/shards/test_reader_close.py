@@ -2,7 +2,9 @@
 
 from pathlib import Path
 
-from sparkdl.data import DataSpec, ShardReader, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import ShardReader
+from sparkdl.data.shards.local import write_local_shards
 from tests.support.reference import blobs
 
 

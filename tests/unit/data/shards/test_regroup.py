@@ -6,7 +6,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Placement, Shard, ShardMissing, write_local_shards
+from sparkdl import DataSpec
+from sparkdl.data import Placement
+from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.shards.shard import Shard, ShardMissing
 
 RNG = np.random.default_rng(0)
 TABLE = pa.table(

@@ -12,10 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Placement, Shard, ShardFileInfo, ShardHandle, ShardMissing, resolve_column_storage
+from sparkdl import DataSpec
+from sparkdl.data import Placement, ShardHandle
+from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards import shard as shard_module
 from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.regroup import read_shard_blocks
+from sparkdl.data.shards.shard import Shard, ShardFileInfo, ShardMissing
 from sparkdl.data.shards.writer import ShardWriter, TrainValidWriter
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError

@@ -11,8 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import Category, DataInfo, DataSpec, Number, features_to_array, resolve_column_storage
+from sparkdl import DataSpec
+from sparkdl.data import Category, DataInfo, Number
+from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.shards.pack import features_to_array
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
 

@@ -10,9 +10,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.data import KINDS, Kind
-from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
-from sparkdl.data.tabular.kinds.base import Feature
+from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json
+from sparkdl.data.tabular.kinds.base import Feature, Kind
 from sparkdl.errors import DataError
 from sparkdl.inputs import Input
 from tests.support.pretrained import GOLDEN, make_images

@@ -15,20 +15,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import (
-    Categories,
-    Category,
-    DataInfo,
-    DataSpec,
-    Number,
-    Placement,
-    Sequence,
-    Time,
-    features_to_array,
-    resolve_column_storage,
-)
+from sparkdl import DataSpec
+from sparkdl.data import Categories, Category, DataInfo, Number, Placement, Sequence, Time
+from sparkdl.data.schema import resolve_column_storage
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.shards.pack import encode_rows_and_group_by_shard
+from sparkdl.data.shards.pack import encode_rows_and_group_by_shard, features_to_array
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.tabular.encoder import TableEncoder

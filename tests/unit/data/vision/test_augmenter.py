@@ -14,8 +14,10 @@ from hypothesis import strategies as st
 
 import sparkdl
 from sparkdl import DataSpec, data, nn
+from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.shards.local import write_local_shards
+from sparkdl.data.vision.augment import Augmentation, sample_uniform_per_row
 from sparkdl.data.vision.augment import augment as augment_images
-from sparkdl.data.vision.augment import sample_uniform_per_row
 from sparkdl.data.vision.augmenter import Augmenter
 from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.nn.transforms.channel_order import takes_channels_first
@@ -34,7 +36,7 @@ LABELS = {
 }
 
 
-class Transpose(data.Augmentation):
+class Transpose(Augmentation):
     draws = 0
 
     def __call__(self, x, u):
@@ -57,7 +59,7 @@ class Watch(nn.Layer):
 
 
 def build_augmenter(steps, x, y, seed=0, channels_first=False):
-    info = data.DataInfo(DataSpec("x", "y"), x.shape[1:], y.shape[1:], (len(x),), (0,), data.Preprocess("float32"))
+    info = data.DataInfo(DataSpec("x", "y"), x.shape[1:], y.shape[1:], (len(x),), (0,), Preprocess("float32"))
     return Augmenter(steps, info, seed, channels_first)
 
 
@@ -98,7 +100,7 @@ def test_a_fit_flips_each_row_by_the_draw_of_its_seed_epoch_and_position(workers
     rows = pa.table({"x": [[[[i], [0.0]]] for i in range(1, count + 1)], "y": np.arange(count) % 2})
     spec = DataSpec("x", "y")
     with (
-        data.write_local_shards(rows.to_batches(), spec, 1, tmp_path) as shards,
+        write_local_shards(rows.to_batches(), spec, 1, tmp_path) as shards,
         closing(data.ShardReader(shards.handles[0], shards.info)) as reader,
     ):
         by_position = reader.read_training_batch(np.arange(count))[0][:, 0, 0, 0]
@@ -152,7 +154,7 @@ def test_masks_follow_their_files_at_another_resolution(step, resize, tmp_path):
     spec = DataSpec("x", "y", task="segmentation", image="encoded", shape=(48, 48, 3), resize=resize)
     index = np.arange(12)
     with (
-        data.write_local_shards(rows.to_batches(), spec.with_augmentations([step]), 1, tmp_path) as shards,
+        write_local_shards(rows.to_batches(), spec.with_augmentations([step]), 1, tmp_path) as shards,
         closing(data.ShardReader(shards.handles[0], shards.info)) as reader,
     ):
         augmented = reader.read_augmented_batch(index, partial(Augmenter([step], shards.info, 0), index, 0))

@@ -13,8 +13,9 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl.data import Flip, RandomResizedCrop, ShardReader, write_local_shards
+from sparkdl.data import Flip, RandomResizedCrop, ShardReader
 from sparkdl.data.shards import pack
+from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.data.vision import payloads
 from sparkdl.data.vision.augment import sample_uniform_per_row

@@ -11,11 +11,12 @@ import pytest
 from PIL import Image, ImageFile, ImageFilter
 
 import sparkdl
-from sparkdl import DataSpec, pretrained
+from sparkdl import DataSpec
 from sparkdl.data.vision.masks import decode_mask
 from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.pretrained.images import ImageProcessor
 from tests.support.pictures import draw_squares, encode
 from tests.support.pretrained import GOLDEN
 
@@ -56,7 +57,7 @@ def test_a_range_is_spread_over_8_bits(dtype, low):
     file = write_png(16, 16, 16, rows) if dtype == "color" else encode(values.astype(dtype), "TIFF")
     span = low, low + 512
     np.testing.assert_array_equal(ImageView(None, 1, pixel_range=span).render(file)[0][:, :, 0], GRAY)
-    np.testing.assert_array_equal(pretrained.ImageProcessor(16, pixel_range=span)([file])[0, :, :, 1], GRAY)
+    np.testing.assert_array_equal(ImageProcessor(16, pixel_range=span)([file])[0, :, :, 1], GRAY)
 
 
 @pytest.mark.parametrize(
@@ -168,7 +169,7 @@ def test_a_lack_of_memory_is_no_invalid_row(monkeypatch):
         raise MemoryError
 
     monkeypatch.setattr(ImageFile.ImageFile, "load_prepare", fail)
-    for decode in (decode_mask, ImageView(None, 1).render, lambda file: pretrained.ImageProcessor(8)([file])):
+    for decode in (decode_mask, ImageView(None, 1).render, lambda file: ImageProcessor(8)([file])):
         with pytest.raises(MemoryError, match="Cannot allocate memory to decode"):
             decode(SENSOR[0])
     with pytest.raises(MemoryError, match="Cannot allocate memory to decode"):

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
-from sparkdl.data.vision.augment import AUGMENTATIONS, sample_uniform_per_row
+from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop
+from sparkdl.data.vision.augment import AUGMENTATIONS, augment, sample_uniform_per_row
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.errors import DataError
 

@@ -18,6 +18,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.data.vision.decode import decode_image
 from sparkdl.errors import DataError
+from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.case_groups import within
 from tests.support.pretrained import GOLDEN
@@ -76,7 +77,7 @@ def test_features_and_encoders_see_the_picture(name):
     expected = np.dstack([gray] * 3)
     np.testing.assert_array_equal(decode_image(file, 1)[..., 0], gray)
     np.testing.assert_array_equal(decode_image(file, 3), expected)
-    np.testing.assert_array_equal(pretrained.ImageProcessor(8)([file])[0], expected)
+    np.testing.assert_array_equal(ImageProcessor(8)([file])[0], expected)
 
 
 @within("orientation", range(1, 9))
@@ -93,7 +94,7 @@ def test_pixels_without_a_recognizable_range_are_rejected(values):
     with pytest.raises(ValueError, match="pixels must span 0 to 1"):
         decode_image(file, 3)
     with pytest.raises(DataError, match="pixels must span 0 to 1"):
-        pretrained.ImageProcessor(8)([file])
+        ImageProcessor(8)([file])
 
 
 def fit(images=None, **spec):
@@ -207,8 +208,8 @@ def test_heic_is_explained():
 
 
 def test_pickled_processors_keep_their_decoding():
-    processor = pretrained.ImageProcessor(8, 9, round_offset=True)
+    processor = ImageProcessor(8, 9, round_offset=True)
     assert pickle.loads(pickle.dumps(processor)) == processor
     for name in ("squash", "round_offset", "legacy"):  # which sparkdl 0.2.0 did not have
         del vars(processor)[name]
-    assert pickle.loads(pickle.dumps(processor)) == pretrained.ImageProcessor(8, 9, legacy=True)
+    assert pickle.loads(pickle.dumps(processor)) == ImageProcessor(8, 9, legacy=True)

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from sparkdl.config import PromotionRulesConfig, TrainingWindowConfig, from_dict
+from sparkdl.config import from_dict
+from sparkdl.config.retraining import PromotionRulesConfig, TrainingWindowConfig
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition, PartitionChanges
 from sparkdl.lake.partitions.values import normalize_partition_value

@@ -15,8 +15,9 @@ from sparkdl.api.inspection import uncertainty
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion._damage import Damage
-from sparkdl.lake.promotion.gate import MetricComparison, check_safety, evaluate_candidate
-from sparkdl.train import METRICS
+from sparkdl.lake.promotion.gate import check_safety, evaluate_candidate
+from sparkdl.lake.promotion.scores import MetricComparison
+from sparkdl.train.metrics.metric_set import METRICS
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

@@ -11,14 +11,14 @@ import pyarrow.compute as pc
 import pytest
 
 import sparkdl
-from sparkdl import nn
+from sparkdl import Training, nn
 from sparkdl.api.inspection.paired_sums import BUCKETS
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.promotion.gate import MetricComparison, PromotionVerdict, apply_promotion_rules, evaluate_candidate
-from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
-from sparkdl.train import METRICS, Training
+from sparkdl.lake.promotion.gate import PromotionVerdict, apply_promotion_rules, evaluate_candidate
+from sparkdl.lake.promotion.scores import MetricComparison, compute_metric_sums_for_models
 from sparkdl.train.metrics import F1
+from sparkdl.train.metrics.metric_set import METRICS
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

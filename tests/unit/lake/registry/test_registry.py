@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from sparkdl.errors import ConfigError
+from sparkdl.lake import Version
 from sparkdl.lake.registry import store as module
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import Files, LocalFiles
 from tests.support.stores import Killed, MemoryFiles
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from sparkdl.lake.registry.store import Promotion
+from sparkdl.lake import Promotion
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.page import render_page
 

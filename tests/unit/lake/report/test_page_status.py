@@ -13,13 +13,12 @@ from typing import Any
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl.lake import Registry
+from sparkdl.lake import Registry, Version
 from sparkdl.lake.monitoring.result import Alert, MonitorResult
 from sparkdl.lake.promotion.gate import PromotionVerdict
 from sparkdl.lake.promotion.scores import MetricComparison
 from sparkdl.lake.registry.run_records import save_run_record
 from sparkdl.lake.registry.status import LogEntry, QuarantineEntry, RegistryStatus
-from sparkdl.lake.registry.store import Version
 from sparkdl.lake.report.page import render_page, write_retraining_report
 from tests.support.browser import opened
 

@@ -17,9 +17,10 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.config import Config, from_dict
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.lake import Version
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.run_records import read_all_run_records
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.runner import RetrainResult
 from sparkdl.lake.validation.statistics import ReferenceStatistics

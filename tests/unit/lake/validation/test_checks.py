@@ -10,8 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.config import DataCheckThresholds
-from sparkdl.config.retraining import DataQualityChecksConfig
+from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
 from sparkdl.lake.report.charts import draw_drift_histograms
 from sparkdl.lake.validation.checks import DataQualityReport, run_data_quality_checks
 from sparkdl.lake.validation.distribution import (

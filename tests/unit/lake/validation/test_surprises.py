@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.data import DataSpec
+from sparkdl import DataSpec
 from sparkdl.lake.validation.statistics import ColumnNamesByType
 from sparkdl.lake.validation.surprises import SurpriseFinder, _has_swapped_classes, _Scored
 

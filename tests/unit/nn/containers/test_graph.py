@@ -29,11 +29,10 @@ from sparkdl.nn import (
     Residual,
     Sequential,
     Tanh,
-    decode_layer,
-    encode,
     fuse_for_inference,
     summary,
 )
+from sparkdl.nn.codec import decode_layer, encode
 from sparkdl.versions import tomllib
 from tests.support.case_groups import within
 

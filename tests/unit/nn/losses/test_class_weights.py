@@ -12,7 +12,8 @@ import pytest
 
 import sparkdl
 from sparkdl.config import from_dict
-from sparkdl.nn import MSE, Joint, SoftmaxCrossEntropy, decode_loss, encode
+from sparkdl.nn import MSE, Joint, SoftmaxCrossEntropy
+from sparkdl.nn.codec import decode_loss, encode
 from tests.support.case_groups import within
 
 RNG = np.random.default_rng(3)

@@ -32,8 +32,10 @@ from sparkdl.nn import (
     Tanh,
     Triplet,
 )
-from sparkdl.train.metrics import Accuracy, MetricSet, default_metrics
+from sparkdl.train import MetricSet
+from sparkdl.train.metrics import Accuracy
 from sparkdl.train.metrics import MeanSquaredError as SquaredError
+from sparkdl.train.metrics.metric_set import default_metrics
 from tests.support.case_groups import within
 
 RNG = np.random.default_rng(101)

@@ -10,7 +10,7 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.backends.spark.serialization import from_bytes, to_bytes
-from sparkdl.compiled import are_kernels_enabled
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Model, unfreeze
 from sparkdl.nn.transforms.quantize import count_quantizable_madds, quantize_model

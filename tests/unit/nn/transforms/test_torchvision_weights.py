@@ -15,8 +15,8 @@ from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Ctx, Layout, from_torchvision
 from sparkdl.nn.transforms.torchvision import is_torchvision_state_dict, map_torchvision_names
 from sparkdl.nn.zoo import ZOO
-from sparkdl.storage import LocalFiles
-from sparkdl.train import load_weights
+from sparkdl.storage.files import LocalFiles
+from sparkdl.train.checkpoint.warm_start import load_weights
 
 RNG = np.random.default_rng(5)
 Shapes = dict[str, tuple[int, ...]]

@@ -12,6 +12,7 @@ from sparkdl import nn, optim
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.gradients import Gradients
+from sparkdl.nn.summary import format_parameter_table
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, NETWORKS, LayerCase, NetworkCase
@@ -90,7 +91,7 @@ def test_frozen_parameters_are_excluded_from_flat_vector() -> None:
     np.testing.assert_array_equal(frozen.predict(vec, x), model.predict(params, x))
     assert "21 trainable parameters, " in nn.summary(frozen)
     assert " frozen" in nn.summary(frozen)
-    assert nn.format_parameter_table(frozen).count("frozen") == len(NAMES) - 2
+    assert format_parameter_table(frozen).count("frozen") == len(NAMES) - 2
 
 
 def test_frozen_parameters_survive_training_and_thawing() -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from sparkdl import optim
 from sparkdl._typing import Array
-from sparkdl.nn import Ctx, Input, Inputs, Layer, Model, SoftmaxCrossEntropy
+from sparkdl.inputs import Inputs
+from sparkdl.nn import Ctx, Input, Layer, Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import (
     dcn_v2,
     deepfm,

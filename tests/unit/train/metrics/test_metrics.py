@@ -9,10 +9,10 @@ import pytest
 from sparkdl import nn
 from sparkdl.nn import MSE as MSELoss
 from sparkdl.nn import BinaryCrossEntropy, SoftmaxCrossEntropy
+from sparkdl.train import MetricSet
 from sparkdl.train.metrics import (
     AUC,
     F1,
-    METRICS,
     R2,
     Accuracy,
     ConfusionMatrix,
@@ -20,14 +20,11 @@ from sparkdl.train.metrics import (
     MeanAbsoluteError,
     MeanSquaredError,
     Metric,
-    MetricSet,
     Precision,
     Recall,
     TopKAccuracy,
-    decode_metric,
-    default_metrics,
-    encode_metric,
 )
+from sparkdl.train.metrics.metric_set import METRICS, decode_metric, default_metrics, encode_metric
 from tests.support.case_groups import within
 
 

@@ -8,13 +8,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel, fit
-from sparkdl.data import Augmentation, ColorJitter, DataSpec, Flip, RandomCrop
+from sparkdl.data import ColorJitter, Flip, RandomCrop
+from sparkdl.data.vision.augment import Augmentation
 from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD
-from sparkdl.train import Training
 from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
 
 pytestmark = pytest.mark.usefixtures("one_core")
