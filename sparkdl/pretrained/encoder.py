@@ -24,7 +24,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
-from sparkdl.nn.codec import decode_layer
+from sparkdl.nn import codec
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.preparation import Preparation
@@ -394,7 +394,11 @@ class Encoder:
     def to_tensors(self) -> dict[str, Array]:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""
         record = {"format_version": FORMAT_VERSION, "name": self.name, "revision": self.revision}
-        record |= {"net": nn.encode(self.net), "processor": describe_processor(self.processor), "configs": self.configs}
+        record |= {
+            "net": codec.encode(self.net),
+            "processor": describe_processor(self.processor),
+            "configs": self.configs,
+        }
         record |= {"head": self.head} if self.head else {}
         tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
         for name, value in self.weights.items():
@@ -420,7 +424,7 @@ class Encoder:
         try:
             record = json.loads(tensors["description"].tobytes())
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
-            net: Any = decode_layer(record["net"])
+            net: Any = codec.decode_layer(record["net"])
             settings = record["processor"]
             processor = (
                 ImageProcessor._from_record(settings) if isinstance(net, ImageEncoder) else Tokenizer(**settings)

@@ -60,7 +60,7 @@ def test_schedules_have_rows() -> None:
 
 def test_networks_have_rows() -> None:
     assert set(zoo.ZOO) == {case.id for case in catalogue.NETWORKS}
-    assert set(zoo.ZOO) | {"ZOO"} == set(zoo.__all__)
+    assert set(zoo.ZOO) == set(zoo.__all__)
 
 
 def test_booleans_and_optional_parts_are_tested_off_and_on() -> None:

@@ -14,6 +14,7 @@ import pytest
 from sparkdl.comm import compress
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.exchange import compressed_allreduce, create_message_rng
+from sparkdl.comm.compress.registry import COMPRESSORS as REGISTRY
 from sparkdl.comm.compress.traffic import estimate_compression_traffic
 from tests.catalogue import COMPRESSORS, CompressorCase
 from tests.support.case_groups import within
@@ -406,7 +407,7 @@ def test_integer_dtypes_are_rejected(case: CompressorCase) -> None:
 
 def test_every_compressor_is_catalogued_registered_and_exported() -> None:
     rows = {type(case.compressor) for case in COMPRESSORS}
-    assert rows == set(compress.COMPRESSORS.values())
+    assert rows == set(REGISTRY.values())
     assert {cls.__name__ for cls in rows} <= set(compress.__all__)
     assert len({case.id for case in COMPRESSORS}) == len(COMPRESSORS)
-    assert set(compress.COMPRESSORS) <= {case.id for case in COMPRESSORS}
+    assert set(REGISTRY) <= {case.id for case in COMPRESSORS}

@@ -12,13 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-import sparkdl.strategies
 from sparkdl import DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.data import ShardReader
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.optim import SGD
+from sparkdl.strategies.registry import STRATEGIES as REGISTRY
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.support.draws import draw_cases
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand, tolerance
@@ -171,6 +171,4 @@ def test_pickles_and_compares(case: StrategyCase) -> None:
 
 
 def test_every_strategy_is_in_the_catalogue() -> None:
-    assert {type(c.strategy) for c in (*STRATEGIES, *RELAXED, *FREE, *FULL_BATCH)} == set(
-        sparkdl.strategies.STRATEGIES.values()
-    )
+    assert {type(c.strategy) for c in (*STRATEGIES, *RELAXED, *FREE, *FULL_BATCH)} == set(REGISTRY.values())

@@ -11,6 +11,7 @@ import pytest
 
 from sparkdl.comm import gossip
 from sparkdl.comm.gossip.mixing import gossip_average, push_sum_average
+from sparkdl.comm.gossip.topologies import TOPOLOGIES as REGISTRY
 from sparkdl.comm.gossip.weights import check_ranks_agree_on_topology, check_topology, mixing_matrix, spectral_gap
 from tests.catalogue import TOPOLOGIES, TopologyCase
 from tests.support.case_groups import within
@@ -173,7 +174,7 @@ def test_pickles_and_compares_by_value(case: TopologyCase) -> None:
 
 def test_every_topology_is_catalogued_registered_and_exported() -> None:
     rows = {type(case.topology) for case in TOPOLOGIES}
-    assert rows == set(gossip.TOPOLOGIES.values())
+    assert rows == set(REGISTRY.values())
     assert {cls.__name__ for cls in rows} <= set(gossip.__all__)
     assert len({case.id for case in TOPOLOGIES}) == len(TOPOLOGIES)
-    assert set(gossip.TOPOLOGIES) <= {case.id for case in TOPOLOGIES}
+    assert set(REGISTRY) <= {case.id for case in TOPOLOGIES}

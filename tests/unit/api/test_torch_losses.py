@@ -19,7 +19,7 @@ from sparkdl.nn.codec import (
     decode_loss,
     encode,
 )
-from sparkdl.nn.losses.probing import Targets
+from sparkdl.nn.losses.probing import Targets  # noqa: E402
 from sparkdl.nn.torch.losses import import_loss  # noqa: E402
 
 RNG = np.random.default_rng(0)

@@ -10,6 +10,7 @@ import pytest
 
 from sparkdl import optim
 from sparkdl.optim import SGD, Average, Elastic, OuterOptimizer
+from sparkdl.optim.outer import OUTER as REGISTRY
 from tests.catalogue import OUTER, OuterCase
 from tests.support.case_groups import within
 
@@ -225,6 +226,6 @@ def test_pickles_and_compares_by_value(case: OuterCase) -> None:
 
 def test_every_outer_optimizer_is_catalogued_and_registered() -> None:
     rows = {type(case.optimizer) for case in OUTER}
-    assert rows == set(optim.OUTER.values())
+    assert rows == set(REGISTRY.values())
     assert {cls.__name__ for cls in rows} <= set(optim.__all__)
     assert len({case.id for case in OUTER}) == len(OUTER)
