@@ -45,7 +45,6 @@ __all__ = [
     "TimeSeries",
     "TrainedModel",
     "Training",
-    "__version__",
     "backtest",
     "compare",
     "fit",

@@ -18,26 +18,10 @@ from sparkdl.errors import ConfigError, MissingDependencyError
 
 if TYPE_CHECKING:
     import pyarrow as pa
-    import tomllib
+    import tomllib as tomllib
     from pyspark.sql import Column, DataFrame, SparkSession
     from pyspark.sql.types import DataType, StructType
 
-__all__ = [
-    "StrEnum",
-    "add_note",
-    "check_connect_supported",
-    "check_supported_versions",
-    "create_dataframe",
-    "from_arrow_schema",
-    "from_arrow_type",
-    "is_variant",
-    "parse_datetime",
-    "spark_version",
-    "to_arrow",
-    "to_arrow_schema",
-    "tomllib",
-    "try_cast",
-]
 
 PYTHON = (3, 10)
 SPARK = (3, 5)

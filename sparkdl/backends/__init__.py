@@ -5,16 +5,7 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
-    from sparkdl.backends.base import (
-        Backend,
-        BroadcastRef,
-        GroupMembership,
-        LaunchedRank,
-        LaunchHandle,
-        ProcessGroupCredentials,
-        Shards,
-        TaskSlots,
-    )
+    from sparkdl.backends.base import Backend, BroadcastRef, LaunchedRank, LaunchHandle, Shards, TaskSlots
     from sparkdl.backends.processes import ProcessBackend
     from sparkdl.backends.threads import LocalBackend
 
@@ -23,12 +14,10 @@ export_lazily(__name__)
 __all__ = [
     "Backend",
     "BroadcastRef",
-    "GroupMembership",
     "LaunchHandle",
     "LaunchedRank",
     "LocalBackend",
     "ProcessBackend",
-    "ProcessGroupCredentials",
     "Shards",
     "TaskSlots",
 ]

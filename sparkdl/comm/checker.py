@@ -16,16 +16,7 @@ from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.errors import SparkdlError
 
-__all__ = [
-    "ScheduleError",
-    "SymbolicSum",
-    "check_allgather",
-    "check_allreduce",
-    "check_broadcast",
-    "check_reduce",
-    "check_reduce_scatter",
-    "run_symbolically",
-]
+__all__ = ["check_allreduce"]
 
 
 class ScheduleError(SparkdlError, AssertionError):

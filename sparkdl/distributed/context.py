@@ -22,15 +22,7 @@ from sparkdl.train import FitSpec, ShardWorker, StepRunner, TrainState
 from sparkdl.train.profiling.usage import ResourceUsage
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 
-__all__ = [
-    "BY_RANK",
-    "SPENT",
-    "WorkerContext",
-    "WorkerSteps",
-    "WorkerStepsFactory",
-    "gather_rank_state",
-    "split_rank_state",
-]
+__all__ = ["WorkerContext", "WorkerSteps"]
 
 BY_RANK = "own/"  # key prefix of per-rank state that is stacked into one array (P, ...)
 OF_RANK = "own@"  # key prefix, followed by "RANK:SIZE/", of per-rank state whose shape differs between ranks

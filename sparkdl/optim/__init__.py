@@ -6,17 +6,14 @@ from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl._typing import Segment
-    from sparkdl.fields import Interval
     from sparkdl.optim.adadelta import Adadelta
     from sparkdl.optim.adagrad import AdaGrad
     from sparkdl.optim.adam import Adam, AdamW, Nadam
-    from sparkdl.optim.base import Optimizer, State
-    from sparkdl.optim.blocks import ParameterSpan, norm
-    from sparkdl.optim.clip import Clip, clip_by_norm, clip_by_value
+    from sparkdl.optim.base import Optimizer
+    from sparkdl.optim.clip import Clip
     from sparkdl.optim.layerwise import LAMB, LARS
     from sparkdl.optim.muon import Muon
-    from sparkdl.optim.outer import BMUF, OUTER, Average, DiLoCo, Elastic, OuterOptimizer, SlowMo
-    from sparkdl.optim.registry import OPTIMIZERS, SCHEDULES
+    from sparkdl.optim.outer import BMUF, Average, DiLoCo, Elastic, OuterOptimizer, SlowMo
     from sparkdl.optim.rmsprop import RMSProp
     from sparkdl.optim.rule import ElementwiseRule, Rule
     from sparkdl.optim.schedules import (
@@ -38,9 +35,6 @@ __all__ = [
     "BMUF",
     "LAMB",
     "LARS",
-    "OPTIMIZERS",
-    "OUTER",
-    "SCHEDULES",
     "SGD",
     "AdaGrad",
     "Adadelta",
@@ -53,7 +47,6 @@ __all__ = [
     "DiLoCo",
     "Elastic",
     "ElementwiseRule",
-    "Interval",
     "MultiStep",
     "Muon",
     "Nadam",
@@ -61,17 +54,12 @@ __all__ = [
     "OneCycle",
     "Optimizer",
     "OuterOptimizer",
-    "ParameterSpan",
     "Polynomial",
     "RMSProp",
     "Rule",
     "Schedule",
     "Segment",
     "SlowMo",
-    "State",
     "StepDecay",
     "WarmUp",
-    "clip_by_norm",
-    "clip_by_value",
-    "norm",
 ]

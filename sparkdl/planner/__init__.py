@@ -1,5 +1,5 @@
 """Predict training time by strategy and cluster size, and recommend a configuration."""
 
-from sparkdl.planner.planning import TrainingPlan, plan
+from sparkdl.planner.planning import TrainingPlan
 
-__all__ = ["TrainingPlan", "plan"]
+__all__ = ["TrainingPlan"]

@@ -6,10 +6,8 @@ from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.encoder import Encoder
-    from sparkdl.pretrained.images import ImageProcessor
     from sparkdl.pretrained.loading import load
-    from sparkdl.pretrained.tokenizer import Tokenizer, Tokens
 
 export_lazily(__name__)
 
-__all__ = ["Encoder", "ImageProcessor", "Tokenizer", "Tokens", "load"]
+__all__ = ["Encoder", "load"]

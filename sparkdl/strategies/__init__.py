@@ -9,11 +9,6 @@ if TYPE_CHECKING:
     from sparkdl.strategies.auto import Auto
     from sparkdl.strategies.averaging.strategy import ModelAveraging
     from sparkdl.strategies.base import Strategy
-    from sparkdl.strategies.compatibility import (
-        build_shard_placement_function,
-        check_compatibility,
-        check_virtual_workers,
-    )
     from sparkdl.strategies.distbelief import DistBelief
     from sparkdl.strategies.gossip.strategy import Gossip
     from sparkdl.strategies.hogwild import Hogwild
@@ -22,15 +17,12 @@ if TYPE_CHECKING:
     from sparkdl.strategies.multi_site.strategy import MultiSite
     from sparkdl.strategies.parameter_server.strategy import ParameterServer
     from sparkdl.strategies.peer import PeerStrategy
-    from sparkdl.strategies.registry import SHORT_NAMES as SHORT_NAMES
-    from sparkdl.strategies.registry import STRATEGIES
     from sparkdl.strategies.tree_aggregate import TreeAggregate
 
 export_lazily(__name__)
 
 __all__ = [
     "LBFGS",
-    "STRATEGIES",
     "AllReduce",
     "Auto",
     "DistBelief",
@@ -43,7 +35,4 @@ __all__ = [
     "PeerStrategy",
     "Strategy",
     "TreeAggregate",
-    "build_shard_placement_function",
-    "check_compatibility",
-    "check_virtual_workers",
 ]

@@ -6,11 +6,9 @@ from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.tracking.mlflow_model import upload_model
-    from sparkdl.tracking.mlflow_pyfunc import MlflowModel
     from sparkdl.tracking.mlflow_run import MlflowRun
     from sparkdl.tracking.tensorboard import TensorBoard
-    from sparkdl.tracking.trackers import Tracker
 
 export_lazily(__name__)
 
-__all__ = ["MlflowModel", "MlflowRun", "TensorBoard", "Tracker", "upload_model"]
+__all__ = ["MlflowRun", "TensorBoard", "upload_model"]

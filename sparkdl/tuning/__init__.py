@@ -15,8 +15,7 @@ if TYPE_CHECKING:
     from sparkdl.tuning.distillation import DistillationResult, distill
     from sparkdl.tuning.ensembles import ensemble
     from sparkdl.tuning.results import SearchResult
-    from sparkdl.tuning.search import fit_ensemble, run_search
-    from sparkdl.tuning.settings import TrialSettings
+    from sparkdl.tuning.search import fit_ensemble
 
 export_lazily(__name__)
 
@@ -33,11 +32,9 @@ __all__ = [
     "RandomSearch",
     "SearchResult",
     "SuccessiveHalving",
-    "TrialSettings",
     "Uniform",
     "distill",
     "ensemble",
     "fit_ensemble",
-    "run_search",
     "search",
 ]

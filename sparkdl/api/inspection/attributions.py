@@ -27,7 +27,7 @@ from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_REPEATS, check_limit
 
-__all__ = ["PERMUTATIONS", "Attributions", "Explainer", "map_features_to_input_slices"]
+__all__ = ["Attributions"]
 
 PERMUTATIONS = 16
 MAX_FEATURES = 2000  # time and memory per row grow with the square of the number of features

@@ -23,7 +23,7 @@ from sparkdl.train.metrics.base import divide_or_zero
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Calibration", "CalibrationBin", "ThresholdMetrics", "compute_calibration"]
+__all__ = ["Calibration"]
 
 BINS = 1000  # histogram bins, which resolve thresholds to three decimals
 DEFAULT_THRESHOLDS = tuple(i / 20 for i in range(1, 20))

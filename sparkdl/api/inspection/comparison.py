@@ -28,7 +28,7 @@ from sparkdl.train.metrics.function import FunctionMetric
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
 
-__all__ = ["Comparison", "compare"]
+__all__ = ["Comparison"]
 
 CLASS_METRICS = (Precision(), Recall(), F1())
 

@@ -29,7 +29,7 @@ from sparkdl.train.metrics.metric_set import find_metric_for_loss
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Importance", "permutation_importance"]
+__all__ = ["Importance"]
 
 MetricArgument = Metric | str | Mapping[str, Any] | None
 

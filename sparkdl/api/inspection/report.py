@@ -27,7 +27,7 @@ from sparkdl.tasks.lifecycle import TrainingRows
 from sparkdl.tasks.registry import name_fit
 from sparkdl.train import History
 
-__all__ = ["ModelReport", "build_report"]
+__all__ = ["ModelReport"]
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """One module per subcommand. Each defines `parse_args(argv)` and `run(args)`, which returns the exit code."""
 
-__all__ = ["COMMANDS"]
-
 COMMANDS = {
     "train": "train a model from a data file or a configuration",
     "evaluate": "compute the metrics of a model on labeled data",

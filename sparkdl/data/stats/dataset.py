@@ -38,8 +38,6 @@ from sparkdl.data.text_labels import NOT_A_NUMBER
 from sparkdl.data.vision.masks import Swatch, have_conflicts
 from sparkdl.limits import MAX_CLASSES
 
-__all__ = ["MAX_LABELS", "DatasetStats", "StatisticsInputBatch", "describe_invalid_rows", "format_row_errors"]
-
 log = get_reader_logger(__name__)
 
 MAX_LABELS = MAX_CLASSES

@@ -14,33 +14,13 @@ from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
 from sparkdl.data.tabular.kinds.chat import Chat, ChatPart
 from sparkdl.data.tabular.kinds.numeric import Number, Sequence
-from sparkdl.data.tabular.kinds.pretrained import Image, PretrainedKind, Text
+from sparkdl.data.tabular.kinds.pretrained import Image, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
-from sparkdl.data.tabular.kinds.times import TIME_PARTS, Time
+from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import ConfigError, DataError, reraise_as
-
-__all__ = [
-    "KINDS",
-    "TIME_PARTS",
-    "Categories",
-    "Category",
-    "Image",
-    "Kind",
-    "Number",
-    "PretrainedKind",
-    "Sequence",
-    "SparseVector",
-    "Text",
-    "Time",
-    "has_same_encoding",
-    "infer_column_kind",
-    "kind_from_json",
-    "kind_to_json",
-    "parse_column_kind",
-]
 
 # Kind names in configuration files and saved models.
 KINDS: dict[str, type[Kind]] = {

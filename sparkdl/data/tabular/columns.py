@@ -10,10 +10,8 @@ import pyarrow as pa
 
 from sparkdl.data.io.arrow import get_element_type, get_logical_type
 from sparkdl.data.tabular.column_types import infer_column_kind
-from sparkdl.data.tabular.kinds.base import ColumnSource, Kind, TableColumn
+from sparkdl.data.tabular.kinds.base import Kind, TableColumn
 from sparkdl.data.tabular.kinds.numeric import Number
-
-__all__ = ["ColumnSource", "TableColumn", "align_column_types", "build_record_dtype", "resolve_column_encoding"]
 
 
 def resolve_column_encoding(

@@ -7,20 +7,7 @@ from typing import Any, get_args
 
 from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
 from sparkdl.data.tabular.kinds.base import ColumnSource, Feature, TableColumn, UnusedCompanion
-from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder
-from sparkdl.data.tabular.kinds.numeric import NumberFeatureEncoder, SequenceFeatureEncoder
-from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.errors import InvalidValueError
-
-__all__ = [
-    "CategoryFeatureEncoder",
-    "Feature",
-    "NumberFeatureEncoder",
-    "SequenceFeatureEncoder",
-    "TimeFeatureEncoder",
-    "feature_from_json",
-    "feature_to_json",
-]
 
 
 def feature_to_json(feature: Feature) -> dict[str, Any]:

@@ -39,8 +39,6 @@ from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.sparse.dirty_rows import ROWS
 from sparkdl.train.state import StateSnapshot
 
-__all__ = ["DriverAddress", "WorkerJob", "run_rank"]
-
 log = logging.getLogger(__name__)
 
 LOG_S = 0.1  # interval between batches of step reports

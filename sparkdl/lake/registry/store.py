@@ -22,14 +22,12 @@ from sparkdl.lake.registry._withdrawal import reinstate_version, withdraw_later_
 from sparkdl.lake.registry.reader import FORMAT_VERSION, VERSION, RegistryReader
 from sparkdl.lake.registry.run_records import FOLDER as RUNS_FOLDER
 from sparkdl.lake.registry.run_records import find_open_notice, read_all_run_records
-from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, Promotion, QuarantineEntry, RegistryStatus
+from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectStoreFiles
 from sparkdl.storage.records import encode_checksummed_json
-
-__all__ = ["Promotion", "Registry", "Version"]
 
 log = logging.getLogger(__name__)
 

@@ -27,18 +27,6 @@ from sparkdl.nn.imported import use_imported_values
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, config_name_of
 from sparkdl.nn.layers.normalization import BatchNorm
 
-__all__ = [
-    "Concat",
-    "Container",
-    "FusedLayerChain",
-    "NamedSublayer",
-    "Residual",
-    "Sequential",
-    "assign_layer_names",
-    "run_backward",
-    "run_forward",
-]
-
 
 class NamedSublayer(NamedTuple):
     """A sublayer, with its name inside the container and its input shape.

@@ -20,20 +20,6 @@ from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_clas
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import cross_entropy_and_grad, softmax
 
-__all__ = [
-    "MAE",
-    "MSE",
-    "BinaryCrossEntropy",
-    "ElementwiseLoss",
-    "Huber",
-    "Loss",
-    "SoftmaxCrossEntropy",
-    "apply_sample_weights",
-    "check_classification_shapes",
-    "resolve_sample_weights",
-    "valid_label_mask",
-]
-
 
 class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
     """Base class for losses. Subclass it as a frozen dataclass.

@@ -36,7 +36,6 @@ from sparkdl.nn.zoo.unet import unet
 from sparkdl.nn.zoo.vgg import vgg11, vgg11_bn, vgg13, vgg13_bn, vgg16, vgg16_bn, vgg19, vgg19_bn
 
 __all__ = [
-    "ZOO",
     "alexnet",
     "cnn",
     "dcn_v2",
@@ -80,4 +79,4 @@ __all__ = [
     "wide_deep",
 ]
 
-ZOO: Mapping[str, Callable[..., Layer]] = {name: globals()[name] for name in __all__ if name != "ZOO"}
+ZOO: Mapping[str, Callable[..., Layer]] = {name: globals()[name] for name in __all__}

@@ -28,8 +28,6 @@ from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, TrainState
 
-__all__ = ["AllReduce"]
-
 log = logging.getLogger(__name__)
 
 MIN_BATCH_NORM_ROWS = 8  # statistics of fewer rows harm accuracy (Wu and He 2018, arXiv:1803.08494)

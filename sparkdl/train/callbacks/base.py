@@ -22,16 +22,6 @@ from sparkdl.storage.outputs import require_replaceable_file, write_file
 from sparkdl.train.callbacks.monitor import BestEpochTracker, MonitoredMetric, MonitorMode
 from sparkdl.train.state import TrainState
 
-__all__ = [
-    "BestModel",
-    "Callback",
-    "Callbacks",
-    "EarlyStopping",
-    "HistoryFile",
-    "StopAtValue",
-    "TimeBudget",
-]
-
 log = logging.getLogger(__name__)
 
 Logs = Mapping[str, Any]

@@ -41,8 +41,6 @@ from sparkdl.train.history import History
 from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
 from sparkdl.train.weight_average import without_average
 
-__all__ = ["CheckpointManager"]
-
 log = logging.getLogger(__name__)
 
 

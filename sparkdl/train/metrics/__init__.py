@@ -12,7 +12,6 @@ if TYPE_CHECKING:
         AUC,
         F1,
         Accuracy,
-        AverageKind,
         ConfusionMatrix,
         LogLoss,
         MeanIoU,
@@ -22,14 +21,6 @@ if TYPE_CHECKING:
         TopKAccuracy,
     )
     from sparkdl.train.metrics.entities import EntityF1
-    from sparkdl.train.metrics.metric_set import (
-        METRICS,
-        MetricSet,
-        decode_metric,
-        default_metrics,
-        encode_metric,
-        find_metric_for_loss,
-    )
     from sparkdl.train.metrics.regression import (
         R2,
         Coverage,
@@ -45,10 +36,8 @@ export_lazily(__name__)
 __all__ = [
     "AUC",
     "F1",
-    "METRICS",
     "R2",
     "Accuracy",
-    "AverageKind",
     "ConfusionMatrix",
     "Coverage",
     "Deviance",
@@ -59,7 +48,6 @@ __all__ = [
     "MeanIoU",
     "MeanSquaredError",
     "Metric",
-    "MetricSet",
     "Perplexity",
     "Pinball",
     "Precision",
@@ -67,8 +55,4 @@ __all__ = [
     "RecallAtK",
     "RootMeanSquaredError",
     "TopKAccuracy",
-    "decode_metric",
-    "default_metrics",
-    "encode_metric",
-    "find_metric_for_loss",
 ]

@@ -33,7 +33,7 @@ from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.threads import MAX_RETAINED_VALUES, MinibatchThreadPool, get_worker_core_count
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["DROPOUT", "RowAssignment", "ShardBatchSampler", "ShardWorker", "get_cached_shard_worker"]
+__all__ = ["ShardBatchSampler"]
 
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
 # when updates are profiled for the dashboard

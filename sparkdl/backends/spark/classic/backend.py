@@ -35,8 +35,6 @@ from sparkdl.spark.session import get_startup_conf
 from sparkdl.spark.slots import uses_dynamic_allocation
 from sparkdl.spark.waits import watch_jobs
 
-__all__ = ["SparkBackend", "tree_sum"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
