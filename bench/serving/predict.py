@@ -37,6 +37,7 @@ from pyspark.sql import types as T
 
 import sparkdl
 from bench.support.report import Row, arguments, report
+from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.data.spark.arrow_function import create_udf
 from sparkdl.nn import zoo
 from sparkdl.train.step import allocator
@@ -68,7 +69,7 @@ def build_income_case() -> Case:
     """Build a case with the default tabular network, sized for 10,000 rows or more."""
     table = pc.read_csv(INCOME)
     spec = sparkdl.DataSpec(tuple(name for name in table.column_names if name != "income"), "income")
-    recipe = sparkdl.api.training.presets.TabularModelPreset({"members": 4, "hidden": 128})
+    recipe = TabularModelPreset({"members": 4, "hidden": 128})
     return Case(sparkdl.fit(table, recipe, spec, training=sparkdl.Training(epochs=1), workers=1), table, 200_000)
 
 
