@@ -89,7 +89,7 @@ def test_evaluate_reproduces_the_test_metrics(trained: Path) -> None:
 
 
 def test_predict_adds_two_columns(trained: Path, spark: SparkSession, tmp_path: Path) -> None:
-    data, out = ROOT / "data/digits/test.parquet", tmp_path / "scored.csv"  # the script always defaults to Parquet
+    data, out = ROOT / "data/digits/test.parquet", tmp_path / "scored"
     run_in_this_process("predict", trained / "model", data, out)
     scored = pq.read_table(out)
     assert scored.column_names == ["pixels", "label", "prediction", "probability", "prediction_probability"]
