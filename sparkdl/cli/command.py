@@ -21,6 +21,7 @@ from sparkdl._security import apply_properties
 from sparkdl.cli._hadoop_site import read_hadoop_site
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
 from sparkdl.credentials import mask_known_text, redact, redact_text
+from sparkdl.data.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
@@ -309,5 +310,9 @@ def run_command_reporting_errors(
             error = translate_spark_error(e)
         if args.verbose:
             logging.getLogger(__name__).error("the command failed\n%s", redact_text(traceback.format_exc()))
-        print(f"error: {redact_text(str(error))}", file=sys.stderr)
+        message = redact_text(str(error))
+        for name, advice in (("option", ENCODING_HELP), ("lake_option", LAKE_ENCODING_HELP)):
+            if name in args:
+                message = message.replace(advice, f"Pass --{name.replace('_', '-')} encoding=cp1252.")
+        print(f"error: {message}", file=sys.stderr)
         return error.exit_code if isinstance(error, SparkdlError) else 1

@@ -25,6 +25,7 @@ from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
+from sparkdl.data.io.decoding import find_encoding
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH, PretrainedName
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
@@ -258,14 +259,16 @@ def parse_file(path: str | Path, file_format: str = "TOML") -> dict[str, Any]:
             raise ConfigError(
                 f"{path}: a configuration may have at most {MAX_CONFIG_BYTES:,} bytes. Is this a data file?"
             )
-        text = content.decode("utf-8-sig")  # some editors write a byte order mark
+        text = content.decode(find_encoding(content) or "utf-8")
         _check_nesting_depth(text, where)
         table = json.loads(text) if file_format == "JSON" else tomllib.loads(text)
     except ConfigError:
         raise
     except OSError as e:
         raise ConfigError(f"{path}: cannot be read: {e.strerror}.") from e
-    except ValueError as e:  # syntax, or bytes that are not UTF-8
+    except UnicodeError as e:
+        raise ConfigError(f"{path}: is not {file_format}: {e}. Save the file as UTF-8.") from e
+    except ValueError as e:
         raise ConfigError(f"{path}: is not {file_format}: {e}.") from e
     if not isinstance(table, dict):
         raise ConfigError(f"{path}: must contain a JSON object; got {format_value(table)}.")

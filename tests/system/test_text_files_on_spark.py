@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl.api.sources import materialize_shards
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import DataSpec, read_path
@@ -203,3 +204,21 @@ def test_readme_and_deleted_delta_rows_are_not_data(spark, tmp_path):
     with pytest.raises(DataError, match="files of the Delta table"):
         read_files(spark, tmp_path / "delta/*.parquet")
     assert read_files(spark, tmp_path / "delta/*.parquet", "parquet").columns == ["x"]
+
+
+@pytest.mark.long
+def test_a_byte_order_mark_overrides_the_encoding_on_spark(session, tmp_path):
+    for encoding in ("cp1250", "utf-8-sig"):
+        (tmp_path / f"{encoding}.csv").write_text("city\n" + "Łódź\n" * 200, encoding)
+    rows = read_files(session, tmp_path, options={"encoding": "cp1250"})
+    assert to_arrow(rows).to_pydict() == {"city": ["Łódź"] * 400}
+
+
+@pytest.mark.long
+def test_documents_need_their_encoding_on_spark(spark, tmp_path):
+    for name in "01":
+        (tmp_path / f"{name}.txt").write_text("We went to Łódź.", "cp1250")
+    with pytest.raises(DataError, match=r'\.txt: .*encoding = "cp1252"'), translate_spark_errors():
+        read_files(spark, tmp_path).collect()
+    rows = read_files(spark, tmp_path, options={"encoding": "cp1250"})
+    assert [row.text for row in rows.collect()] == ["We went to Łódź."] * 2

@@ -387,7 +387,8 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
     if args.future:
         from sparkdl.cli.predicting import read_with_training_schema
 
-        future = read_with_training_schema(model.load_production_model()[1].data, spark, args.future)
+        info = model.load_production_model()[1].data
+        future = read_with_training_schema(info, spark, args.future, options=args.option)
     version, rows = score_partition(
         model,
         args.as_of,

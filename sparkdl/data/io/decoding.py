@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import codecs
-import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from sparkdl.data.io.options import OPTION_HELP
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_RECORD_BYTES
 
@@ -17,9 +15,12 @@ BYTE_ORDER_MARKS = {  # UTF-32 first, because its mark starts with the UTF-16 ma
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
+    codecs.BOM_UTF8: "utf-8-sig",
 }
-# Western text has isolated accented letters. Longer runs suggest another script, and UTF-8 pairs mixed encodings.
-NOT_WINDOWS_1252 = re.compile(rb"[\x80-\xff]{4}|[\xc2-\xc5][\x80-\xbf]|\xe2[\x80-\xbf]{2}|[\x81\x8d\x8f\x90\x9d]")
+ENCODING_HELP = (
+    'Pass DataFiles(path, options={"encoding": "cp1252"}), or write encoding = "cp1252" under [data.options].'
+)
+LAKE_ENCODING_HELP = 'Write encoding = "cp1252" under [lake.options].'
 
 
 @dataclass(frozen=True)
@@ -27,8 +28,8 @@ class TextFileLayout:
     """The encoding, separator and header of a CSV or JSON file, so that any Spark task can parse a part of the file.
 
     Attributes:
-        encoding: Encoding from the options or the byte-order mark. None means UTF-8 wherever that is valid.
-        fallback_encoding: Encoding of text that is not valid UTF-8. None means Windows-1252, if plausible.
+        encoding: Encoding from the byte-order mark or the options. None means UTF-8.
+        fallback_encoding: Encoding of the model's training files, which applies to text that is not valid UTF-8.
         sep: Field separator.
         escape: Character that escapes a quote inside a quoted field. Empty if quotes are doubled.
         names: Column names, in file order.
@@ -99,11 +100,29 @@ def count_lines(text: bytes) -> int:
     return text.count(b"\n") + (text.count(b"\r") - text.count(b"\r\n") if b"\r" in text else 0)
 
 
-def detect_utf16_or_utf32(head: bytes) -> str | None:
-    """Recognize UTF-16 or UTF-32 from the first bytes of a file."""
-    unmarked = {rb"([^\0]\0){3}": "utf-16-le", rb"(\0[^\0]){3}": "utf-16-be"}
-    marked = next((name for mark, name in BYTE_ORDER_MARKS.items() if head.startswith(mark)), None)
-    return marked or next((name for regex, name in unmarked.items() if re.match(regex, head)), None)
+def find_encoding(head: bytes, declared: str | None = None) -> str | None:
+    """Return the encoding that the byte-order mark of a file names, or else `declared`."""
+    return next((name for mark, name in BYTE_ORDER_MARKS.items() if head.startswith(mark)), declared)
+
+
+def build_encoding_error(where: str, encoding: str | None) -> DataError:
+    """Build the error for a text that is not in `encoding`, which defaults to UTF-8."""
+    return DataError(
+        f"{where}: the text is not valid {encoding or 'UTF-8'}. Save the file as UTF-8, or set the reader option "
+        'encoding for all files, such as encoding = "cp1252" (Western European), "cp1250" (Central European), '
+        f'"cp1251" (Cyrillic), "cp1254" (Turkish), "shift_jis" or "utf-16-le". {ENCODING_HELP}'
+    )
+
+
+def decode_document(data: bytes, name: str, encoding: str | None) -> str:
+    """Decode a whole file. Raise DataError if it is not in the encoding of its mark, `encoding` or else UTF-8."""
+    encoding = find_encoding(data, encoding)
+    if encoding is None and b"\0" in data[:2]:  # UTF-16 without a mark may be valid UTF-8
+        raise build_encoding_error(name, None)
+    try:
+        return data.decode(encoding or "utf-8")
+    except UnicodeError:
+        raise build_encoding_error(name, encoding) from None
 
 
 def check_record_size(size: int, state: TextParserState) -> None:
@@ -134,10 +153,7 @@ def decode_to_utf8_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state
         where = (
             state.format_location(error.object, error.start) if isinstance(error, UnicodeDecodeError) else state.path
         )
-        raise DataError(
-            f"{where}: the text is not valid {layout.encoding or 'UTF-8'}. Save the file as UTF-8, or set the option "
-            f'encoding, for example to "cp1252", "cp1251" or "shift_jis". {OPTION_HELP}'
-        ) from None
+        raise build_encoding_error(where, layout.encoding or layout.fallback_encoding) from None
 
 
 def _to_utf8(block: bytes, layout: TextFileLayout, state: TextParserState) -> bytes:
@@ -146,9 +162,7 @@ def _to_utf8(block: bytes, layout: TextFileLayout, state: TextParserState) -> by
             block.decode()
     except UnicodeDecodeError:
         if layout.fallback_encoding is None:
-            if NOT_WINDOWS_1252.search(block):
-                raise
-            state.warnings.add("is not UTF-8 and was read as Windows-1252. If that is wrong, set the option encoding.")
+            raise
         state.uses_fallback_encoding = True
-        return block.decode(layout.fallback_encoding or "cp1252").encode()
+        return block.decode(layout.fallback_encoding).encode()
     return block.removeprefix(codecs.BOM_UTF8)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from sparkdl.data.io._excel import CellTypes, convert_workbook_to_csv
 from sparkdl.data.io._signatures import guess_text_format
 from sparkdl.data.io.arrow import find_common_type, get_logical_type, is_text
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget
+from sparkdl.data.io.decoding import decode_document
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
@@ -388,11 +389,12 @@ def _make_listing(path: str, files: Sequence[DataFile], columns: Collection[str]
 
 def sample_table(path: str) -> dict[str, list[str]]:
     """Return the first values of each column of a table file as strings, or {} if the file cannot be read."""
-    try:
-        first = next(open_file_dataset(path).batches())[:SAMPLE_NAMES]
-    except (DataError, ConfigError, StopIteration):
-        return {}
-    return {name: list(map(str, values)) for name, values in first.to_pydict().items()}
+    # Latin-1 decodes any bytes. The sample only shows a folder's layout, and the rows are read with the user's options.
+    for options in ({}, {"encoding": "latin-1"}):
+        with suppress(DataError, ConfigError, StopIteration):
+            first = next(open_file_dataset(reader_options.DataFiles(path, options=options)).batches())[:SAMPLE_NAMES]
+            return {name: list(map(str, values)) for name, values in first.to_pydict().items()}
+    return {}
 
 
 def _detect_contents(files: Sequence[DataFile], columns: Collection[str] = ()) -> str | None:
@@ -474,17 +476,9 @@ def _open_examples(
 def _read_documents(root: str, batches: Sequence[pa.RecordBatch], encoding: str | None) -> Iterator[pa.RecordBatch]:
     """Replace each path in the batches' first column by the text of its file."""
     storage = open_filesystem(root)
-    assumed = []
     for batch in batches:
-        texts = []
-        for path in batch[0].to_pylist():
-            text, is_assumed = contents.decode_document(storage.read_bytes(path), redact(path), encoding)
-            texts.append(text)
-            if is_assumed:
-                assumed.append(redact(path))
+        texts = [decode_document(storage.read_bytes(path), redact(path), encoding) for path in batch[0].to_pylist()]
         yield batch.set_column(0, batch.field(0), pa.array(texts, pa.string()))
-    if assumed:
-        log.warning(contents.ASSUMED_ENCODING, len(assumed), assumed[0])
 
 
 def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:

@@ -89,7 +89,8 @@ class DataFiles:
         path: File, folder or object-store URL.
         format: "parquet", "feather", "csv", "json", "excel", "delta" or "iceberg". By default a table is recognized by
             its log, and a file by its content and extension.
-        options: Reader options such as `sep`, `encoding`, `decimal` and `dateFormat`. Omitted options are detected.
+        options: Reader options such as `sep`, `encoding`, `decimal` and `dateFormat`. Text is UTF-8, unless a
+            byte-order mark or `encoding` says otherwise. Other omitted options are detected.
 
     Example:
         >>> from pathlib import Path

@@ -28,9 +28,10 @@ from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteErr
 from sparkdl.data.io.decoding import (
     TextFileLayout,
     TextParserState,
+    build_encoding_error,
     count_lines,
     decode_to_utf8_blocks,
-    detect_utf16_or_utf32,
+    find_encoding,
 )
 from sparkdl.data.io.in_place import describe_dialect, has_long_integers, iter_numbers, require_complete_text
 from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, TypeInference, derive_column_type_hints
@@ -84,7 +85,7 @@ Scanner = Callable[[Mapping[str, TextFileLayout] | None], Iterable[SchemaScanRes
 
 
 class CsvJsonReader:
-    """Detects the encoding, separator, header and column types of CSV or JSON files.
+    """Detects the separator, header and column types of CSV or JSON files.
 
     See `sparkdl.data.io.files.open_file_dataset` for the arguments.
     """
@@ -314,7 +315,7 @@ class CsvJsonReader:
     def _detect_encoding_and_dialect(
         self, chunks: Iterator[bytes], state: TextParserState
     ) -> tuple[TextFileLayout, Iterator[bytes]]:
-        """Detect a file's encoding, separator and header from its first block of bytes.
+        """Detect a file's byte-order mark, separator and header from its first block of bytes.
 
         Return the detected settings and an iterator over all blocks as UTF-8, including the first block.
         """
@@ -324,7 +325,11 @@ class CsvJsonReader:
                 f"{state.path} is in the {actual} format, not {self.format} text. Correct its extension or the format "
                 "option, and keep files of different formats in different folders."
             )
-        encoding = detect_utf16_or_utf32(first) or options.encoding
+        encoding = find_encoding(first, options.encoding)
+        if encoding is None and b"\0" in first[:2]:  # UTF-16 without a mark may be valid UTF-8
+            encoding = self._hints.encoding
+            if encoding is None:
+                raise build_encoding_error(state.path, None)
         escape = "" if options.escape in (None, options.quote) else str(options.escape)
         splittable = not (encoding or "").startswith(("utf-16", "utf-32"))
         layout = TextFileLayout(encoding, self._hints.encoding, self._known_sep, escape, splittable=splittable)

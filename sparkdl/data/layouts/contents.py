@@ -1,4 +1,4 @@
-"""Detection of a folder's file type (tables, images, documents and others), and decoding of documents."""
+"""Detection of a folder's file type (tables, images, documents and others)."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
-from sparkdl.data.io.decoding import detect_utf16_or_utf32
-from sparkdl.data.io.options import NEVER_DATA, OPTION_HELP
+from sparkdl.data.io.decoding import find_encoding
+from sparkdl.data.io.options import NEVER_DATA
 from sparkdl.data.vision.values import IMAGE_NAME
-from sparkdl.errors import DataError
 from sparkdl.storage.location import Location
 from sparkdl.storage.markers import is_hidden
 
@@ -28,14 +27,10 @@ FILE_NAMES = {
     TEXTS: re.compile(r"(?is)(?!.*=.*/)(.*/)?(?!part-)([^/.]+|[^/]+\.(txt|eml|md))"),
 }
 OWN_COLUMNS = {IMAGES: {"image", "label", "mask", "path"}, TEXTS: {"text", "label", "path"}}
-ASSUMED_ENCODING = (
-    "%d file(s) are not UTF-8 and were read as Windows-1252, such as %s. If that is wrong, set the option encoding"
-)
 WRITTEN_NAME = re.compile(r"part-\d{5}(?!.*\.(jpe?g|png)).*|\d{6}_\d+")  # by Spark and by Hive
 HEAD_BYTES = 4096
 TABLE_HEAD = b"PAR1"  # stands for the start of a file that is not opened
 SAMPLE_FILES = 7
-MAX_ACCENTED_SHARE = 0.2  # of the bytes of a text in Windows-1252
 
 
 def detect_contents(
@@ -107,28 +102,10 @@ def get_stem(path: str) -> str:
     return posixpath.splitext(path.rpartition("/")[2])[0]
 
 
-def decode_document(data: bytes, name: str, encoding: str | None) -> tuple[str, bool]:
-    """Decode a document's bytes. Return the text, and whether decoding fell back to Windows-1252.
-
-    Raises:
-        DataError: If the text is not in the given encoding, or seems to be in another script.
-    """
-    known = encoding or detect_utf16_or_utf32(data)
-    try:
-        return data.decode(known or "utf-8").removeprefix("\ufeff"), False
-    except UnicodeError:
-        accented = sum(byte > 127 for byte in data)
-        if known or accented > max(3, MAX_ACCENTED_SHARE * len(data)):
-            raise DataError(
-                f"{name} is not valid {known or 'UTF-8'}. Save the files as UTF-8, or set the option encoding, for "
-                f'example to "cp1251" or "shift_jis". {OPTION_HELP}'
-            ) from None
-    return data.decode("cp1252", "replace"), True
-
-
 def _are_tables(heads: Sequence[bytes], columns: Collection[str]) -> bool:
     """Return whether the text files starting with `heads` are tables, judging by `columns`, headers and separators."""
-    texts = [head.decode(detect_utf16_or_utf32(head) or "utf-8-sig", "ignore") for head in heads]
+    unmarked = "utf-16-le" if heads[0][1:2] == b"\0" else "utf-8"  # only to see the lines
+    texts = [head.decode(find_encoding(head) or unmarked, "ignore") for head in heads]
     encoded = [text for text in texts if re.search(r'^\s*(\[\s*)?\{\s*"|^PAR1|[\x00-\x07]', text)]
     if 2 * len(encoded) >= len(heads) or not OWN_COLUMNS[TEXTS].issuperset(columns):
         return True

@@ -6,6 +6,7 @@ runs without Spark (`sparkdl.data.io.text_table`), so both give the same rows an
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
 import posixpath
@@ -14,7 +15,7 @@ import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 from urllib.parse import unquote
 
@@ -474,6 +475,8 @@ def _infer_types_of_file_splits(
     """
     results, merged = [], None
     for uri, split in _group_lines_by_file_split(batches):
+        if split.at_start and reader.options.encoding and has_byte_order_mark(split.path):  # Hadoop skips the mark
+            split = split._replace(chunks=chain([codecs.BOM_UTF8 + next(split.chunks)], split.chunks))
         result = reader.scan_column_types(split, layouts.get(split.path))
         if split.at_start and split.at_end and not result.rescan:
             if merged is None:

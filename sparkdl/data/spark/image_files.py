@@ -18,6 +18,7 @@ from pyspark.sql import types as T
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import image_files
+from sparkdl.data.io.decoding import decode_document
 from sparkdl.data.io.files import list_local_folder, sample_table
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.data.io.warnings import get_reader_logger
@@ -204,14 +205,10 @@ def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
 
 
 def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:
-    """Return a column of the decoded documents. A job first reads all files, to warn about encoding fallbacks."""
+    """Return a column of the decoded documents."""
     use_driver_python(rows.sparkSession)
-    columns = "text string, is_assumed boolean"
-    decode = F.udf(lambda data, path: contents.decode_document(data, redact(path), encoding), columns, useArrow=False)
-    decoded = decode("content", "path")
-    if assumed := rows.where(decoded["is_assumed"]).select("path").collect():
-        log.warning(contents.ASSUMED_ENCODING, len(assumed), redact(assumed[0].path))
-    return decoded["text"]
+    decode = F.udf(lambda data, path: decode_document(data, redact(path), encoding), "string", useArrow=False)
+    return decode("content", "path")
 
 
 def _split_root(path: str, uris: Sequence[str]) -> tuple[str, list[str]]:

@@ -259,6 +259,9 @@ def _is_same_run(files: Files, folder: str, identity: str) -> bool:
     except (OSError, ValueError):
         return posixpath.basename(folder) in _iter_legacy_names(identity)
     *data, now = json.loads(identity)
+    options = now["lake"].get("options", {})
+    if options.get("encoding") == "cp1252":  # which earlier releases assumed
+        before["lake"].setdefault("options", {}).setdefault("encoding", "cp1252")
     for section, keys in now["omitted"].items():  # a user of the earlier release could only omit the newer keys
         if section not in IGNORED_SECTIONS:  # whose keys would all seem new, although their omission selects a policy
             newer = {key: value for key, value in keys.items() if key not in before.get(section, {})}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -14,6 +15,7 @@ from pyspark.sql.types import StructField, StructType
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.copies import CopyTarget
+from sparkdl.data.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partition_values
 from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark.columns import quote_column
@@ -163,16 +165,12 @@ class FileSource:
         options = {"ignoreMissingFiles": False, **self._lake.options, "basePath": self._root}
         name = self._lake.partition
         text = [name] if name in self._list_files()[0][0] else []
-        return read_files(
-            self._spark,
-            paths,
-            self._lake.format,
-            options,
-            spec=self._spec,
-            info=self.info,
-            text_columns=text,
-            _copies=self._copies,
-        )
+        request: dict[str, Any] = {"spec": self._spec, "info": self.info, "text_columns": text, "_copies": self._copies}
+        try:
+            return read_files(self._spark, paths, self._lake.format, options, **request)
+        except DataError as error:
+            error.args = (str(error).replace(ENCODING_HELP, LAKE_ENCODING_HELP),)
+            raise
 
     def _read_binary_format_files(self, paths: Sequence[str]) -> DataFrame:
         options = {**STRICT, **self._lake.options, "basePath": self._root}

@@ -244,14 +244,13 @@ def test_files_and_missing_paths_have_no_layout(tmp_path):
     assert [describe_folder(str(path)) for path in (tmp_path / "0.png", tmp_path / "no", "shop.sales")] == [None] * 3
 
 
-def test_encodings_of_documents(tmp_path, caplog):
+def test_encodings_of_documents(tmp_path):
     write_files(tmp_path, "{a,b}/#.txt")
-    for k, encoding in enumerate(["cp1252", "utf-16", "utf-8-sig"]):
+    for k, encoding in enumerate(["utf-8", "utf-16", "utf-8-sig"]):
         (tmp_path / f"a/{k}.txt").write_text("un café noir", encoding)
     assert [row["text"] for row in read(tmp_path)[:3]] == ["un café noir"] * 3
-    assert "Windows-1252" in caplog.text
     (tmp_path / "a/1.txt").write_text("чёрный кофе", "cp1251")
-    with pytest.raises(DataError, match=r"a/1.txt .*encoding"):
+    with pytest.raises(DataError, match=r"a/1.txt: .*encoding"):
         read(tmp_path)
     assert read(DataFiles(tmp_path, options={"encoding": "cp1251"}))[1]["text"] == "чёрный кофе"
 
