@@ -29,7 +29,7 @@ from sparkdl.data.io.decoding import find_encoding
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH, PretrainedName
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
-from sparkdl.storage.upgrade import check_format_version, translate_deprecated_key, upgrade_keys
+from sparkdl.storage.upgrade import check_format_version, upgrade_toml
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
 from sparkdl.train import Training
 from sparkdl.versions import tomllib
@@ -73,7 +73,7 @@ def load(
         >>> config.load("conf/digits.toml", ["optimizer.lr=0.05"]).optimizer.lr
         0.05
     """
-    table = upgrade_keys(copy.deepcopy(defaults or {}) if path is None else parse_file(path))
+    table = copy.deepcopy(defaults or {}) if path is None else upgrade_toml(parse_file(path))
     overridden: dict[str, OverriddenConfigSection] = {}
     folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
     where = ConfigLocation(str(path or "command line"), "", folder, allow_code, overridden)
@@ -96,7 +96,7 @@ def find_relative_paths(path: str | Path | None, overrides: Sequence[str] = ()) 
     Raises:
         ConfigError: If the file is unreadable or an override is malformed.
     """
-    table = upgrade_keys({} if path is None else parse_file(path))
+    table = {} if path is None else parse_file(path)
     for text in overrides:
         apply_override(table, text, {}, "")
     relative = {}
@@ -131,7 +131,7 @@ def from_dict(
         0.5
     """
     where = ConfigLocation(source, "", folder, allow_code)
-    return _build_config(drop_omitted_keys(upgrade_keys(table), where), where)
+    return _build_config(drop_omitted_keys(table, where), where)
 
 
 def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
@@ -302,7 +302,7 @@ def apply_override(
     """
     _check_nesting_depth(assignment, ConfigLocation("--set"))
     path, equals, value = assignment.partition("=")
-    *sections, key = translate_deprecated_key(".".join(part.strip() for part in path.split("."))).split(".")
+    *sections, key = (part.strip() for part in path.split("."))
     if not sections and key in NAMED:
         sections, key = [key], "name"
     if not equals or not sections or not all((*sections, key)):

@@ -93,6 +93,3 @@ def rename_custom_task(data: Mapping[str, Any]) -> dict[str, Any]:
     if name in ("segmentation", "tagging", "generation") and (data.get("replaces_task") or not was_built_in):
         spec["task"] = f"custom_{name}"
     return spec
-
-
-translate_deprecated_key = upgrade_key
