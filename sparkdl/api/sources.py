@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, Literal
@@ -19,15 +19,13 @@ from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_d
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import is_spark_frame as is_spark_frame
 from sparkdl.data.source.opening import find_file_format, open_local, open_source
-from sparkdl.data.tabular.column_types import Kind
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_WORKERS, check_limit
 from sparkdl.resources import available_cpus
 
 Master = Literal["threads", "processes"]
-Detect = Callable[[Sequence[str], Sequence[str]], dict[str, Kind]]  # (columns, missing markers) -> detected kinds
-Refine = Callable[[DataSpec, Detect], DataSpec]
 
 
 def create_backend(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:
@@ -69,10 +67,10 @@ def expand_vector_features_in_spec(data: object, spec: DataSpec) -> DataSpec:
         kind = get_logical_type(field.type)
         has_numbers = is_list(kind) and is_number(kind.value_type) and not pa.types.is_boolean(kind.value_type)
         if has_numbers and source.spark is None:  # lists of several lengths need a declared kind
-            has_numbers = len(set(map(tuple, source.sample_lengths([field.name])))) == 1
+            has_numbers = len(set(map(tuple, source.sample_rows([field.name], SAMPLE_ROWS, lengths=True)))) == 1
         if has_numbers or is_ml_vector_type(kind):
             size = count_declared_entries(source.rows, field.name)
-            sizes[field.name] = size or _count_entries(source.read_first_row([field.name])[field.name])
+            sizes[field.name] = size or sum(_count_entries(row[0]) for row in source.sample_rows([field.name], 1))
     return add_entries(source.rows, spec, sizes)
 
 
@@ -80,7 +78,7 @@ def _count_entries(vector: Any) -> int:
     """Return the length of a list, a Spark ML vector or the struct that stores one, which has no size if dense."""
     if isinstance(vector, dict):
         return vector["size"] or len(vector["values"])
-    return 0 if vector is None else len(vector)
+    return len(vector)
 
 
 @contextmanager
@@ -95,8 +93,6 @@ def materialize_shards(
     master: Master | Backend = "threads",
     placement: Callable[[int], Placement] = Placement.from_rank_count,
     info: DataInfo | None = None,
-    refine: Refine | None = None,
-    infer: Callable[[DataSpec, Any], DataSpec] | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
     """Write the data to temporary files, one shard per worker, for the duration of a `with` block.
 
@@ -112,8 +108,6 @@ def materialize_shards(
         master: Backend for data that is not a Spark DataFrame.
         placement: Function from the number of workers to the assignment of rows to ranks.
         info: Data description of an existing model. Files are parsed with that model's CSV options and column types.
-        refine: Adapts the spec, given a function that detects free text and sparse vectors in the first rows.
-        infer: Adapts the spec before `refine`, given the opened data source.
 
     Raises:
         DataError: If the data is unusable.
@@ -124,8 +118,6 @@ def materialize_shards(
     backend = create_backend(source, workers, master)
     ranks = placement(workers or source.count_slots())
     spec = get_label_kind(spec).add_names(spec, labels, source.read_schema)
-    spec = spec if infer is None else infer(spec, source)
-    spec = spec if refine is None else refine(spec, source.detect_column_kinds)
     shares_cores = len(ranks.parts) > 1 and source.spark is None  # BLAS threads would compete with the workers
     with (
         source.write_shards(spec, ranks, broadcast) as shards,

@@ -25,11 +25,12 @@ from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.config import SCHEMA, ConfigLocation, DataConfig, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.config.choices import DEFAULT
-from sparkdl.data import DataSpec, SparseVector
+from sparkdl.data import DataSpec
 from sparkdl.data.ml_attributes import list_string_indexer_classes
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import convert_frame, is_rdd, is_spark_frame
 from sparkdl.data.source.opening import open_source
+from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import match_columns
 from sparkdl.defaults.columns import may_keep_layers_sparse
 from sparkdl.errors import ConfigError, InvalidTypeError
@@ -214,7 +215,7 @@ def _choose_network(
             raise ConfigError("layers and network both define the network. Set only one of them.")
         is_new = param_values.get("initialModel") is None  # otherwise the fit takes the kinds from that model
         if is_new and len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
-            kinds = _detect_sparse_vectors(source, spec)
+            kinds = {} if spec.shape or scales_arrays(spec) else detect_sparse_vectors(source, spec.features)
             spec = replace(spec, columns={name: replace(kind, scale="none") for name, kind in kinds.items()})
         return spec, partial(build_perceptron, tuple(param_values["layers"]))
     if "network" in param_values:
@@ -250,9 +251,3 @@ def _infer_network(source: Source, spec: DataSpec, initial_model: Any) -> tuple[
         spec = replace(spec, **inferred.options)
     is_table = inferred.network == DEFAULT and "columns" not in inferred.options
     return expand_vector_features_in_spec(source, spec) if is_table else spec, inferred.network
-
-
-def _detect_sparse_vectors(source: Source, spec: DataSpec) -> dict[str, SparseVector]:
-    """Return the kinds of the feature columns with wide sparse vectors, unless the user treats them as arrays."""
-    kinds = {} if spec.shape or scales_arrays(spec) else source.detect_column_kinds(spec.features, ("",))
-    return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
 
 import pyarrow as pa
 
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.kinds import LONG_ROW_RATIO, SHORT_LIST
-from sparkdl.api.autoconfig.profile import ColumnProfile, sample_and_profile
-from sparkdl.api.training.recipes.inputs import IMAGE_RULES
+from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.data import Categories, DataInfo, DataSpec, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.source.base import Source
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LIST_LENGTH
@@ -24,6 +21,8 @@ from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 log = logging.getLogger(__name__)
 
 MAX_WORDS = 1024  # that are read of a text by default
+
+Measure = Callable[[], tuple[int, int]]  # returns the minimum and maximum length of the lists in all rows
 
 
 def expect_image_files(spec: DataSpec) -> DataSpec:
@@ -36,31 +35,23 @@ def expect_image_files(spec: DataSpec) -> DataSpec:
     return replace(spec, image="encoded", shape=None) if is_open else spec
 
 
-def describe_arrays(
+def describe_lists(
     spec: DataSpec,
-    source: Source,
+    dtype: pa.DataType,
+    profile: Callable[[], ColumnProfile],
+    measure: Measure,
     known: DataInfo | None,
     network: str | None,
     reads_tokens: bool,
-    profiles: Mapping[str, ColumnProfile],
-) -> DataSpec:
-    """Return `spec` with the input shape, image decoding and padding inferred for its single feature column.
+) -> DataSpec | None:
+    """Return `spec` with the input shape and padding of its single feature, or None if that may hold image files.
 
-    `known` describes the training data of a stored model, and `network` is a name in the model zoo. `reads_tokens` is
-    true if a sequence network has its own vocabulary and takes token ids unchanged. Otherwise the network gets a
-    learned vocabulary for tokens and words, and reads any other flat list as one number per time step. The column is
-    sampled if `profiles` has no entry for it.
+    `profile` and `measure` are called only if the column's type `dtype` leaves a choice. `known` describes the training
+    data of a stored model, and `network` is a name in the model zoo. `reads_tokens` is true if a sequence network has
+    its own vocabulary and takes token ids unchanged. Otherwise the network gets a learned vocabulary for tokens and
+    words, and reads any other flat list as one number per time step.
     """
-    fields = source.get_fields(spec.features)
-    if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
-        return spec
-    (field,) = fields
-
-    @cache
-    def profile() -> ColumnProfile:
-        return profiles.get(field.name) or sample_and_profile(source, field.name)
-
-    kind = get_logical_type(field.type)
+    kind = get_logical_type(dtype)
     depth, element = unnest(kind)
     side = get_image_side(network)
     takes_sequences = network in SEQUENCE_NETWORKS
@@ -69,34 +60,33 @@ def describe_arrays(
         longest = max(profile().longest_text, 2)
         return replace(spec, columns={spec.features[0]: Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS))})
     if is_open and depth == 1 and (lists := (column := profile()).lists) and lists.is_discrete and not lists.is_signal:
-        longest = max(_measure_lengths(spec, source, column)[1], 2)
+        longest = max(_measure_lengths(measure, column)[1], 2)
         return replace(spec, columns={spec.features[0]: Categories(length=longest, padding=lists.padding)})
     if not depth:
-        described: DataSpec = IMAGE_RULES["files"](spec, source, kind, known, side)
-        return described
+        return None
     if not is_number(element) or spec.image != "none":
         return spec
     if known is not None and known.spec.pad:
         spec = replace(spec, pad=True)
     if spec.shape is not None:
         return spec
-    if isinstance(field.type, pa.FixedShapeTensorType) and (side or takes_sequences):
-        shape = tuple(field.type.shape)
+    if isinstance(dtype, pa.FixedShapeTensorType) and (side or takes_sequences):
+        shape = tuple(dtype.shape)
     elif spec.pad or takes_sequences:
         column = profile()
         is_series = takes_sequences and not reads_tokens
         step = column.shape[1:] if depth > 1 else (1,) * is_series
-        return _describe_steps(spec, source, column, step, known)
+        return _describe_steps(spec, measure, column, step, known)
     elif not (side and depth == 2 and (shape := profile().shape)):
         return spec
     return replace(spec, shape=(*shape, 1) if side and len(shape) == 2 else shape)
 
 
 def _describe_steps(
-    spec: DataSpec, source: Source, column: ColumnProfile, step: Shape, known: DataInfo | None
+    spec: DataSpec, measure: Measure, column: ColumnProfile, step: Shape, known: DataInfo | None
 ) -> DataSpec:
     """Pad lists to the longest one if their lengths differ. `step` is the shape of one element."""
-    shortest, longest = _measure_lengths(spec, source, column)
+    shortest, longest = _measure_lengths(measure, column)
     if not longest:
         return spec
     if shortest == longest and not spec.pad:
@@ -107,12 +97,12 @@ def _describe_steps(
     return replace(spec, shape=(longest, *step), pad=True)
 
 
-def _measure_lengths(spec: DataSpec, source: Source, column: ColumnProfile) -> tuple[int, int]:
+def _measure_lengths(measure: Measure, column: ColumnProfile) -> tuple[int, int]:
     """Return the minimum and maximum length of the lists in a column.
 
     If the longest list is an outlier, log a warning, or raise DataError if it also exceeds `MAX_LIST_LENGTH`.
     """
-    shortest, longest = source.measure_lengths(spec, column.name)
+    shortest, longest = measure()
     usual = column.lists.usual if column.lists else longest
     if longest > max(LONG_ROW_RATIO * usual, SHORT_LIST):
         finding = f"column {column.name!r} has a list of {longest:,} steps, while most have up to {usual:,}"

@@ -16,7 +16,8 @@ from sparkdl.api.autoconfig.features import order_texts
 from sparkdl.api.autoconfig.label_detection import detect_task, read_labelled_sample
 from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS, infer_task
 from sparkdl.api.autoconfig.look_alikes import review_integer_lists
-from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns, sample_and_profile
+from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
+from sparkdl.api.autoconfig.reading import sample_and_profile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.config import DataConfig

@@ -298,9 +298,9 @@ def _may_be_module(net: Any) -> bool:
 
 def _holds_integer_matrix(source: Source, spec: DataSpec) -> bool:
     """Return whether the first label can be a mask (H, W), which may be stored as floats or with a channel axis."""
-    row = source.select(spec).read_first_row([spec.label_name])
+    (first,) = next(iter(source.select(spec).sample_rows([spec.label_name], 1)), [None])
     try:
-        label = np.array(row.get(spec.label_name), float)
+        label = np.array(first, float)
     except ValueError:  # the lists differ in length, or hold text
         return False
     return (label.ndim == 2 or label.squeeze().ndim == 2) and not (label % 1 > 0).any()

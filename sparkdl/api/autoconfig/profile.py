@@ -20,7 +20,6 @@ from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
-from sparkdl.data.source.base import Source
 from sparkdl.data.stats.input_profile import has_rare_pixels
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
@@ -36,7 +35,7 @@ from sparkdl.data.tabular.string_columns import (
     examine_strings,
     is_formatted,
 )
-from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
+from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text.words import count_words
 from sparkdl.errors import DataError
@@ -47,8 +46,6 @@ MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost
 DENSITY_ROWS = 10
 LONGEST_TEXTS = 10
 MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
-FEW_ROWS = 32
-SAMPLE_BYTES = 32 << 20
 MAX_KEY_COLUMNS = 3
 MIN_COLLISIONS = 5  # that chance would cause among columns that are no key
 FILE_METADATA = ("path", "modificationTime", "length")  # the columns of Spark's binaryFile source beside `content`
@@ -148,18 +145,6 @@ def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = ""
         may_hold_codes=_may_hold_codes(name, sample),
         spells_chats=is_text(dtype) and any(map(parse_chat, values.drop_null()[:1].to_pylist())),
     )
-
-
-def sample_and_profile(source: Source, name: str) -> ColumnProfile:
-    """Return the `ColumnProfile` of one column, from a few rows or, if needed, a sample of up to SAMPLE_BYTES."""
-    sample = source.read_sample([name], FEW_ROWS)[name]
-    column = profile_column(name, sample, source.rows)
-    count = min(SAMPLE_ROWS, FEW_ROWS * SAMPLE_BYTES // max(sample.nbytes, 1))
-    may_be_pixels = len(column.shape) == 1 and column.shape[0] > MAX_ENTRIES
-    needs_more = may_be_pixels or column.holds in ("values", "recording", "tokens")
-    if not needs_more or min(count, len(sample) + 1) <= FEW_ROWS:
-        return column
-    return profile_column(name, source.read_sample([name], count)[name], source.rows)
 
 
 def _count_most_words(texts: pa.Array) -> int:

@@ -25,6 +25,7 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source, reopen
 from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.errors import DataError
 from sparkdl.tasks.registry import choose_task
 
@@ -64,9 +65,10 @@ def describe_columns(data: Any, spec: DataSpec, names: Sequence[str], known: dic
     numeric = [name for name in names if elements[name] not in ("string", "other") and name not in shapes]
     arrays = [name for name in numeric if not is_number(get_logical_type(types[name]))]
     lists = [name for name in arrays if is_list(get_logical_type(types[name]))]
-    lengths = dict(zip(lists, zip(*source.sample_lengths(lists), strict=True), strict=False)) if lists else {}
+    sizes = source.sample_rows(lists, SAMPLE_ROWS, lengths=True) if lists else []
+    lengths = dict(zip(lists, zip(*sizes, strict=True), strict=False))
     nested = [name for name in arrays if unnest(get_logical_type(types[name]))[0] != 1]
-    row = source.read_first_row(nested) if nested else {}
+    row = dict(zip(nested, next(iter(source.sample_rows(nested, 1)), ()), strict=False)) if nested else {}
     for name in arrays:
         common = [n for n, _ in Counter(filter(None, lengths.get(name, ()))).most_common(1)]
         first = measure_value(row.get(name))

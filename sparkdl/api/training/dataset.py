@@ -14,15 +14,8 @@ from typing import Any, cast
 
 from sparkdl._counting import show_count
 from sparkdl.api.autoconfig.arrays import expect_image_files
-from sparkdl.api.autoconfig.encodings import (
-    INFERRED,
-    adapt_spec_to_text_columns,
-    detect_kinds_and_numbers,
-    infer_column_kinds,
-    infer_label_unit,
-    suggest_sparse_kinds,
-    warn_of_undeclared_numbers,
-)
+from sparkdl.api.autoconfig.encodings import INFERRED
+from sparkdl.api.autoconfig.reading import infer_columns, infer_label_unit
 from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import broadcast, create_backend, select_splits
 from sparkdl.api.training.hints import ColumnHints
@@ -44,11 +37,17 @@ from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import reopen
-from sparkdl.data.stats.time_split import check_time_type, choose_cutoff
+from sparkdl.data.stats.time_split import (
+    SAMPLED_TIMES,
+    check_time_type,
+    choose_cutoff,
+    count_times,
+    list_counted_columns,
+)
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.defaults import holdout, networks, sources, version_choice
-from sparkdl.defaults.columns import Inference, limit_inference, may_find_vector_numbers
+from sparkdl.defaults.columns import Inference, limit_inference
 from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.resuming import describe_given
 from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
@@ -294,25 +293,19 @@ def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
     name = spec.valid_time or ""
     require_columns_exactly_once([name], source.column_names)
     check_time_type(name, get_logical_type(source.get_fields([name])[0].type))
-    return spec.with_valid_cutoff(choose_cutoff(spec, source.sample_times(spec)))
+    count, schema = partial(count_times, spec), "hash long, time double, rows long"
+    times = source.tally(list_counted_columns(spec), count, schema, "find the latest rows", SAMPLED_TIMES)
+    return spec.with_valid_cutoff(choose_cutoff(spec, [(time, rows) for _, time, rows in times]))
 
 
 def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:
     spec = infer_label_unit(spec, source)
-    if is_new and inference.infers_kinds:
-        spec = infer_column_kinds(spec, source, inference, hints.possible_codes)
-    if is_new and inference.detects_text:
-        warn_of_undeclared_numbers(spec, source)
-    spec = adapt_spec_to_text_columns(
-        spec,
-        partial(detect_kinds_and_numbers, source) if may_find_vector_numbers(spec) else source.detect_column_kinds,
-        should_detect=is_new and inference.detects_text,
-        choose_holdout=inference.chooses_holdout,
-        has_monitored_metric=inference.has_monitored_metric,
-    )
-    if is_new and inference.detects_text:
-        suggest_sparse_kinds(spec, source)
-    return spec
+    if is_new:
+        spec = infer_columns(spec, source, inference, hints.possible_codes)
+    if not (inference.chooses_holdout and spec.valid_fraction):
+        return spec
+    share = choose_input_recipe(spec).choose_valid_fraction(spec, inference.has_monitored_metric)
+    return replace(spec, valid_fraction=share)
 
 
 def _flatten_request(request: FitRequest, spec: DataSpec) -> Settings:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,12 +21,9 @@ from sparkdl.data.ml_attributes import check_ml_attributes, record_ml_attributes
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
-from sparkdl.data.tabular.column_types import Kind
-from sparkdl.data.tabular.string_columns import Findings
 from sparkdl.data.text.detection import SAMPLE_ROWS
 
-LENGTH_ROWS = 1000  # from which a fit decides whether lists vary in length
-
+Tally = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 Broadcast = Callable[[Any, Any], Any]  # (Spark session, value) -> a small reference with the attribute `value`
 
 
@@ -133,36 +130,20 @@ class Source(ABC):
         """Return the first values of scalar columns. On Spark, numbers may become strings, and strings are cut."""
 
     @abstractmethod
-    def sample_rows(self, names: Sequence[str], count: int) -> list[Sequence[Any]]:
-        """Return the values of the named columns in the first rows in which none of them is null."""
-
-    @abstractmethod
-    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
-        """Return a sample value of each named column as a Python object, skipping nulls."""
-
-    @abstractmethod
-    def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
-        """Return the lengths of the named list columns in the first rows in which none of them is null."""
+    def sample_rows(self, names: Sequence[str], count: int, *, lengths: bool = False) -> list[Sequence[Any]]:
+        """Return the first rows in which no named column is null. With `lengths`, each list becomes its length."""
 
     @abstractmethod
     def sample_uniformly(self, names: Sequence[str], count: int) -> list[pa.RecordBatch]:
         """Return about `count` random rows of the selected columns `names`."""
 
     @abstractmethod
-    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
-        """Return a sample of the distinct values of `spec.valid_time`, each with its number of rows."""
+    def tally(self, names: Sequence[str], count: Tally, schema: str, purpose: str, most: int = 0) -> list[Any]:
+        """Apply `count` to all rows of the named columns, and return its rows of (key, key, count).
 
-    @abstractmethod
-    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
-        """Find free text and wide sparse vectors among the named columns, from the first rows."""
-
-    @abstractmethod
-    def examine_strings(
-        self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
-    ) -> dict[str, Findings]:
-        """Check which number and time formats parse all rows of the named string columns.
-
-        `units` maps column names to the unit that their numbers carry. Return the findings by column name.
+        On Spark, each partition is counted separately, and the counts of equal keys are summed. `schema` declares the
+        three columns in DDL, and `purpose` names the job. If `most` is set, `count` must yield only that many rows,
+        those with the smallest first keys, and the sum keeps as many.
         """
 
     @abstractmethod

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -29,13 +28,10 @@ from sparkdl.data.names import list_unused, match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
+from sparkdl.data.source.base import Broadcast, Source, Tally
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.time_split import count_times, list_counted_columns
-from sparkdl.data.tabular.column_types import Kind
-from sparkdl.data.tabular.string_columns import Findings, examine_batches
-from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.resources import available_cpus, is_cluster_driver, list_local_dirs
 
 
@@ -130,24 +126,16 @@ class LocalSource(Source):
             for name in names
         }
 
-    def sample_rows(self, names: Sequence[str], count: int) -> list[Sequence[Any]]:
-        return self._collect_rows(names, count, lambda values: values)
-
-    def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
-        return self._collect_rows(names, LENGTH_ROWS, _measure_lists)
-
-    def _collect_rows(self, names: Sequence[str], count: int, convert: Callable[[pa.Array], pa.Array]) -> list[Any]:
-        batches = (batch[:count] for batch in self.iterate_batches(names))
-        parts = ([convert(decode_arrow_encodings(batch[name])).to_pylist() for name in names] for batch in batches)
-        rows = (row for columns in parts for row in zip(*columns, strict=True) if None not in row)
-        return list(itertools.islice(rows, count))
-
-    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
-        row: dict[str, Any] = {}
-        for name in names:
-            values = (value for batch in self.iterate_batches([name]) for value in decode_arrow_encodings(batch[name]))
-            row[name] = next((value.as_py() for value in values if value.is_valid), None)
-        return row
+    def sample_rows(self, names: Sequence[str], count: int, *, lengths: bool = False) -> list[Sequence[Any]]:
+        rows: list[Sequence[Any]] = []
+        batches = self.iterate_batches(names)
+        for part in (batch[i : i + SAMPLE_ROWS] for batch in batches for i in range(0, len(batch), SAMPLE_ROWS)):
+            columns = [decode_arrow_encodings(part[name]) for name in names]
+            kept = pa.record_batch([_measure_lists(each) if lengths else each for each in columns], names).drop_null()
+            rows += zip(*(each[: count - len(rows)].to_pylist() for each in kept.columns), strict=True)
+            if len(rows) == count:
+                break
+        return rows
 
     def sample_uniformly(self, names: Sequence[str], count: int) -> list[pa.RecordBatch]:
         rng = np.random.default_rng(0)
@@ -160,20 +148,9 @@ class LocalSource(Source):
                 kept, keys = _keep_smallest_keys(kept, keys, count)
         return _keep_smallest_keys(kept, keys, count)[0] if len(keys) > count else kept
 
-    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
-        names = list_counted_columns(spec)
-        batches = (batch.select(names) for batch in self.iterate_batches(names))
-        return [(row["time"], row["rows"]) for found in count_times(spec, batches) for row in found.to_pylist()]
-
-    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
-        sample = self.sample_values([f.name for f in self.get_fields(names) if may_be_text_or_sparse_vector(f.type)])
-        kinds = {n: detect_text_or_sparse_vector(pa.chunked_array([sample[n]]), missing_markers) for n in sample}
-        return {name: kind for name, kind in kinds.items() if kind is not None}
-
-    def examine_strings(
-        self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
-    ) -> dict[str, Findings]:
-        return examine_batches(self.iterate_batches(names), missing_markers, units=units)
+    def tally(self, names: Sequence[str], count: Tally, schema: str, purpose: str, most: int = 0) -> list[Any]:
+        found = count(batch.select(names) for batch in self.iterate_batches(names))
+        return [tuple(row.values()) for batch in found for row in batch.to_pylist()]
 
     def iterate_distinct(self, names: Sequence[str], most: int, *, flattens: bool = False) -> Iterator[list[Any]]:
         columns = (decode_arrow_encodings(batch[name]) for batch in self.iterate_batches(names) for name in names)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -26,18 +24,15 @@ from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import RowStorageSpec, require_columns_exactly_once
 from sparkdl.data.shards.memory_limit import name_memory_limit
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.source.base import LENGTH_ROWS, Broadcast, Source
+from sparkdl.data.source.base import Broadcast, Source, Tally
 from sparkdl.data.spark import columns, parallelism
 from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.libsvm import get_libsvm_sizes, resize_libsvm_columns
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.data.spark.parquet_types import read_footer_schema
-from sparkdl.data.spark.sampling import MAX_CHARS, detect_text_and_sparse_columns, read_columns, sample_strings
+from sparkdl.data.spark.sampling import MAX_CHARS, read_columns, sample_strings
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.time_split import SAMPLED_TIMES, count_times, list_counted_columns
-from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.data.tabular.string_columns import Findings, examine_batches
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text.encoders import drop_unread_weights
 from sparkdl.spark.jobs import is_connect_session
@@ -141,17 +136,10 @@ class SparkSource(Source):
         values |= sample_strings(self.rows, [name for name in names if name not in values])
         return {name: values[name] for name in names}
 
-    def sample_rows(self, names: Sequence[str], count: int) -> list[Sequence[Any]]:
+    def sample_rows(self, names: Sequence[str], count: int, *, lengths: bool = False) -> list[Sequence[Any]]:
         with read_columns(self.rows, names) as rows:
-            return list(rows.dropna().take(count))
-
-    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
-        (row,) = self.sample_rows(names, 1) or [[None] * len(names)]
-        return dict(zip(names, row, strict=True))
-
-    def sample_lengths(self, names: Sequence[str]) -> list[Sequence[int]]:
-        with read_columns(self.rows, names) as rows:
-            return list(rows.dropna().select(*(F.size(f"c{i}") for i in range(len(names)))).take(LENGTH_ROWS))
+            kept = rows.dropna()
+            return list((kept.select(*(F.size(f"c{i}") for i in range(len(names)))) if lengths else kept).take(count))
 
     def sample_uniformly(self, names: Sequence[str], count: int) -> list[pa.RecordBatch]:
         require_columns_exactly_once(names, self.rows.columns)
@@ -161,26 +149,12 @@ class SparkSource(Source):
             table = to_arrow(rows.sample(fraction=count / total, seed=0) if total > count else rows)
         return [columns.split_arrays_into_columns(part, names, groups) for part in table.combine_chunks().to_batches()]
 
-    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
-        with read_columns(self.rows, list_counted_columns(spec), "find the latest rows") as rows:
-            found = rows.mapInArrow(partial(count_times, spec), "hash long, time double, rows long")
-            summed = found.groupBy("hash", "time").sum("rows").orderBy("hash").take(SAMPLED_TIMES)
-        return [(time, count) for _, time, count in summed]
-
-    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
-        return detect_text_and_sparse_columns(self.rows, names, missing_markers, sample=self.sample_values)
-
-    def examine_strings(
-        self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str]
-    ) -> dict[str, Findings]:
-        task = partial(_examine_partition, list(names), missing_markers, units)
-        with read_columns(self.rows, names, "find the formats of string columns") as rows:
-            found = rows.mapInArrow(task, "name string, finding array<string>, count long")
-            summed = found.groupBy("name", "finding").sum("count").collect()  # instead of rows for every partition
-        findings: dict[str, Findings] = {name: Counter() for name in names}
-        for name, finding, count in summed:
-            findings[name][tuple(finding)] += count
-        return findings
+    def tally(self, names: Sequence[str], count: Tally, schema: str, purpose: str, most: int = 0) -> list[Any]:
+        with read_columns(self.rows, names, purpose) as rows:
+            found = rows.mapInArrow(count, schema)
+            first, second, counts = found.columns
+            summed = found.groupBy(first, second).sum(counts)
+            return list(summed.orderBy(first).take(most) if most else summed.collect())
 
     def iterate_distinct(self, names: Sequence[str], most: int, *, flattens: bool = False) -> Iterator[list[Any]]:
         results = self._results
@@ -280,14 +254,3 @@ def _shorten(name: str, kind: T.DataType) -> Column | None:
         if part.name in ("bytes", "data") and part.dataType == T.BinaryType():
             return F.col(name).withField(part.name, F.substring(f"{name}.{part.name}", 1, HEAD_BYTES))
     return F.lit(None) if kind == T.NullType() else None
-
-
-def _examine_partition(
-    names: list[str], missing: Sequence[str], units: Mapping[str, str], batches: Iterable[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    findings = examine_batches((batch.rename_columns(names) for batch in batches), missing, units=units)
-    rows = []
-    for name, found in findings.items():
-        rows += [{"name": name, "finding": list(each), "count": found[each]} for each in found]
-    if rows:
-        yield pa.RecordBatch.from_pylist(rows)

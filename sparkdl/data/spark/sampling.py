@@ -1,53 +1,22 @@
-"""Sampling of a DataFrame's columns to detect free text and sparse vectors."""
+"""Reading the first rows of a DataFrame's columns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import quote_name, select_numbered
-from sparkdl.data.tabular.column_types import Kind, SparseVector
-from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
+from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.waits import watch_jobs
 
 MAX_CHARS = 1000  # of each string that reach the driver
 JOB_COLUMNS = 64  # string columns that one job samples, which bounds its result
-VECTOR_ROWS = 10
-
-
-def detect_text_and_sparse_columns(
-    df: DataFrame,
-    names: Sequence[str],
-    missing_markers: Sequence[str] = ("",),
-    *,
-    sample: Callable[[Sequence[str]], Mapping[str, pa.Array]] | None = None,
-) -> dict[str, Kind]:
-    """Sample a DataFrame to find the columns that hold free text or high-dimensional sparse vectors.
-
-    Return a `Text` or `SparseVector` encoding for each such column. Only string and vector columns are sampled.
-    `sample` supplies the first rows of string columns, if the caller may have read them already.
-    """
-    fields = [field for field in df.schema if field.name in names and df.columns.count(field.name) == 1]
-    strings = [field.name for field in fields if field.dataType.simpleString() == "string"]
-    kinds = {
-        name: detect_text_or_sparse_vector(pa.chunked_array([values]), missing_markers)
-        for name, values in (sample or partial(sample_strings, df))(strings).items()
-    }
-    for field in fields:
-        known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
-        if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:
-            with read_columns(df, [field.name]) as source:
-                rows = source.dropna().take(VECTOR_ROWS)
-            size = max((len(vector) for (vector,) in rows if hasattr(vector, "indices")), default=0)
-            kinds[field.name] = SparseVector(size) if size >= MIN_SPARSE_SIZE else None
-    return {name: kind for name, kind in kinds.items() if kind is not None}
 
 
 def sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:

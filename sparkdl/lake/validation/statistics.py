@@ -16,13 +16,16 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl.data import DataSpec, Image, Kind, Number, Text
+from sparkdl.data.source.opening import open_source
+from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
-from sparkdl.data.spark.sampling import detect_text_and_sparse_columns, sample_strings
+from sparkdl.data.spark.sampling import sample_strings
 from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.string_columns import LEVELS, choose_unit, is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
+from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.lake.sources.expressions import row_hash, separate_copies
@@ -260,7 +263,8 @@ def classify_columns(
     types = dict(df.dtypes)
     undeclared = [name for name in spec.features if name not in spec.columns]
     sample = sample_strings(df, [name for name in undeclared if types[name] == "string"])
-    detected = detect_text_and_sparse_columns(df, undeclared, spec.missing, sample=lambda _: sample)
+    detected = {name: detect_text_or_sparse_vector(pa.chunked_array([sample[name]]), spec.missing) for name in sample}
+    detected |= detect_sparse_vectors(open_source(df), undeclared)
     # Spark cannot cast formatted numbers or times, and as categories nearly all of their values would be unseen.
     numbers = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Number)}
     formatted = {name for name, kind in numbers.items() if kind.format or kind.unit or kind.decimal == ","}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl.api.autoconfig.arrays import describe_arrays
+from sparkdl.api.autoconfig.reading import describe_arrays
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import arrays
 from sparkdl.api.training.batch_norm import settle_statistics

@@ -1,0 +1,56 @@
+"""What can be asked of any `Source`, in terms of its samples and its tally."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type
+from sparkdl.data.io.in_memory import convert_vectors
+from sparkdl.data.ml_attributes import count_declared_entries
+from sparkdl.data.source.base import Source
+from sparkdl.data.tabular.column_types import SparseVector
+from sparkdl.data.tabular.string_columns import Findings, examine_batches
+from sparkdl.data.text.detection import MIN_SPARSE_SIZE, detect_text_or_sparse_vector
+
+VECTOR_ROWS = 10  # which show the size and the density
+
+
+def read_vectors(source: Source, name: str, count: int = VECTOR_ROWS) -> pa.Array:
+    """Return the first Spark ML vectors of a column, without nulls."""
+    return convert_vectors(row[0] for row in source.sample_rows([name], count))
+
+
+def list_vectors(source: Source, names: Sequence[str], min_size: int = 0) -> list[str]:
+    """List the named columns that hold Spark ML vectors, except those whose ML attributes declare a smaller size."""
+    vectors = (field.name for field in source.get_fields(names) if is_ml_vector_type(get_logical_type(field.type)))
+    return [name for name in vectors if not 0 < count_declared_entries(source.rows, name) < min_size]
+
+
+def detect_sparse_vectors(source: Source, names: Sequence[str]) -> dict[str, SparseVector]:
+    """Return the kinds of the named columns that hold wide sparse vectors."""
+    samples = {name: read_vectors(source, name) for name in list_vectors(source, names, MIN_SPARSE_SIZE)}
+    kinds = {name: detect_text_or_sparse_vector(pa.chunked_array([each])) for name, each in samples.items()}
+    return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}
+
+
+def examine_columns(source: Source, units: Mapping[str, str], missing: Sequence[str]) -> dict[str, Findings]:
+    """Check which number and time formats parse all rows of string columns. `units` has each one's unit, or ""."""
+    findings: dict[str, Findings] = {name: Counter() for name in units}
+    count = partial(_count_findings, units, missing)
+    schema = "name string, finding array<string>, count long"
+    for name, finding, rows in source.tally([*units], count, schema, "find the formats of string columns"):
+        findings[name][tuple(finding)] += rows
+    return findings
+
+
+def _count_findings(
+    units: Mapping[str, str], missing: Sequence[str], batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    findings = examine_batches((batch.rename_columns([*units]) for batch in batches), missing, units=units)
+    for name, found in findings.items():
+        if found:
+            yield pa.record_batch({"name": [name] * len(found), "finding": [*found], "count": [*found.values()]})
