@@ -12,14 +12,8 @@ from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
-from sparkdl.codec import (
-    ConfigLocation,
-    OverriddenConfigSection,
-    format_value,
-    list_config_keys,
-    split_annotated,
-    split_union,
-)
+from sparkdl.codec.annotations import list_config_keys, split_annotated, split_union
+from sparkdl.codec.location import ConfigLocation, OverriddenConfigSection, format_value
 from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
@@ -31,7 +25,7 @@ from sparkdl.fields import PATH, PretrainedName
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
 from sparkdl.storage.upgrade import check_format_version, upgrade_toml
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
-from sparkdl.train import Training
+from sparkdl.train.config import Training
 from sparkdl.versions import tomllib
 
 LINKS_FORMAT_VERSION = 1

@@ -13,25 +13,27 @@ from pyspark.ml.param import Params
 from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
-from sparkdl.api import TrainedModel, load
 from sparkdl.api.autoconfig.inference import infer_network
 from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.selection import Selection
+from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.sources import expand_vector_features_in_spec
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.columns import scales_arrays
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.config import SCHEMA, ConfigLocation, DataConfig, ModelConfig, TrainingConfig, apply_overrides
-from sparkdl.config.choices import DEFAULT
-from sparkdl.data import DataSpec
+from sparkdl.codec.location import ConfigLocation
+from sparkdl.config import apply_overrides
+from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
+from sparkdl.config.sections import DataConfig, TrainingConfig
 from sparkdl.data.ml_attributes import list_string_indexer_classes
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import convert_frame, is_rdd, is_spark_frame
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import match_columns
+from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import may_keep_layers_sparse
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml._perceptron import build_perceptron

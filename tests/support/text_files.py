@@ -9,7 +9,7 @@ from typing import Any
 
 import pandas as pd
 
-from sparkdl.data import DataSpec
+from sparkdl import DataSpec
 
 SPEC = DataSpec(("name", "amount", "day", "paid"), "y")
 NAMES = ("Café set", '15" disk, used', "two\nlines", "C:\\", "a;b")

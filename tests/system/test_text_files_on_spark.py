@@ -12,11 +12,12 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
-from sparkdl.data import DataSpec, read_path
+from sparkdl.data import read_path
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError

@@ -11,8 +11,9 @@ import pyarrow as pa
 from sparkdl._typing import Shape
 from sparkdl.api.autoconfig.kinds import LONG_ROW_RATIO, SHORT_LIST
 from sparkdl.api.autoconfig.profile import ColumnProfile
-from sparkdl.data import Categories, DataInfo, DataSpec, Words
+from sparkdl.data import Categories, DataInfo, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LIST_LENGTH

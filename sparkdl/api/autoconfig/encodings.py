@@ -13,10 +13,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.api.autoconfig.profile import DENSITY_ROWS, measure_word_vectors
-from sparkdl.data import Category, DataSpec, Number, SparseVector, Time
+from sparkdl.data import Category, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.periods import find_period_starts, get_period
 from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD

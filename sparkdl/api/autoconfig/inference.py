@@ -20,8 +20,8 @@ from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.autoconfig.reading import sample_and_profile
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.training.hints import ColumnHints
-from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT
+from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_spark_image_type, is_text
 from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once

@@ -25,7 +25,6 @@ from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config.choices import DEFAULT, names_pretrained_model
-from sparkdl.data import DataSpec
 from sparkdl.data.conventions.word_rows import are_words, list_sentence_names
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_binary_type, is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, measure_lists
@@ -35,7 +34,7 @@ from sparkdl.data.label_kinds.base import LabelProfile
 from sparkdl.data.label_kinds.selection import match_task
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import find_file_format
-from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING
+from sparkdl.data.spec import GENERATION, SEGMENTATION, TAGGING, DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import measure_multi_hot, repeat_items
 from sparkdl.data.vision.values import is_file_struct_type

@@ -12,12 +12,13 @@ from sparkdl.api.autoconfig import encodings
 from sparkdl.api.autoconfig.arrays import describe_lists
 from sparkdl.api.autoconfig.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import get_logical_type, is_text
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.queries import examine_columns, list_vectors, read_vectors
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.defaults.columns import Inference

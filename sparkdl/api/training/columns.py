@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
-from sparkdl.data import DataSpec, Number
+from sparkdl.data import Number
 from sparkdl.data.io.arrow import (
     get_logical_type,
     is_binary_type,
@@ -24,6 +24,7 @@ from sparkdl.data.io.columns import measure_value
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source, reopen
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.errors import DataError

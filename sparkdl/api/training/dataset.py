@@ -30,13 +30,14 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.comm import TransportOptions
 from sparkdl.config.settings import Settings, flatten_settings
-from sparkdl.data import DataSpec, Placement
+from sparkdl.data import Placement
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import reopen
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.time_split import (
     SAMPLED_TIMES,
     check_time_type,

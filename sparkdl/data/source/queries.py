@@ -12,7 +12,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type
 from sparkdl.data.io.in_memory import convert_vectors
 from sparkdl.data.ml_attributes import count_declared_entries
 from sparkdl.data.source.base import Source
-from sparkdl.data.tabular.column_types import SparseVector
+from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, detect_text_or_sparse_vector
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._stopping import get_stop_request
-from sparkdl.api import TrainedModel, load
-from sparkdl.api.model import parse_data_info
+from sparkdl.api.model import TrainedModel, load, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.target_statistics import count_new_rows
-from sparkdl.config import Config, DataConfig, to_dict
+from sparkdl.config import Config, to_dict
+from sparkdl.config.sections import DataConfig
 from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.credentials import redact
 from sparkdl.data import DataInfo
@@ -27,14 +27,16 @@ from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import sample_partitions
 from sparkdl.lake.partitions.window import TrainingWindow
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.tasks.groups import Frame
 from sparkdl.tasks.registry import HISTORY_TASKS
-from sparkdl.train import INTERRUPTED, FitSpec
+from sparkdl.train import FitSpec
 from sparkdl.train.checkpoint.warm_start import SavedWeights, read_weights
+from sparkdl.train.interrupt import INTERRUPTED
 
 log = logging.getLogger(__name__)
 

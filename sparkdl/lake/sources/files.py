@@ -13,7 +13,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.decoding import ENCODING_HELP, LAKE_ENCODING_HELP
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partition_values
@@ -24,6 +24,7 @@ from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.data.spark.location import escape_glob
 from sparkdl.data.spark.schema_merge import read_merged
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tables.scans import LakeFile
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest

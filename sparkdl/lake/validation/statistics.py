@@ -15,14 +15,16 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.data import DataSpec, Image, Kind, Number, Text
+from sparkdl.data import Image, Number, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.materialize import exclude_modules_from_gc
+from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.sampling import sample_strings
 from sparkdl.data.spark.statistics import collect_statistics
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.quantiles import RowSample
+from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.string_columns import LEVELS, choose_unit, is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text.detection import detect_text_or_sparse_vector

@@ -18,8 +18,9 @@ from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo
 from sparkdl.data.source.base import Source
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.defaults import networks, scaling
@@ -31,7 +32,8 @@ from sparkdl.defaults.sources import Source as RuleSource
 from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import INTERRUPTED, Training
+from sparkdl.train.config import Training
+from sparkdl.train.interrupt import INTERRUPTED
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,9 @@ import pytest
 from PIL import Image
 
 import sparkdl
+from sparkdl import DataSpec
 from sparkdl.config.load import parse_file
-from sparkdl.data import DataFiles, DataSpec, read_path
+from sparkdl.data import DataFiles, read_path
 from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.errors import DataError
 from tests.support.commands import require_success, run_command

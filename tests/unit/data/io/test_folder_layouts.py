@@ -6,7 +6,8 @@ import pyarrow as pa
 import pytest
 from pyarrow import fs
 
-from sparkdl.data import DataFiles, DataSpec, read_path
+from sparkdl import DataSpec
+from sparkdl.data import DataFiles, read_path
 from sparkdl.data.io import files
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.layouts import named_files
