@@ -78,7 +78,7 @@ from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
 
-__all__ = ["CHOICES_KEY", "get_saved_reader_settings", "read_files"]
+__all__ = ["read_files"]
 
 log = get_reader_logger(__name__)
 

@@ -36,10 +36,10 @@ from sparkdl.data.schema import (
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.spark._disks import list_scratch_folders
-from sparkdl.data.spark._writing import InputTable, ShardJobs, resolve_scratch_folder
+from sparkdl.data.spark._writing import InputTable, ShardJobs
 from sparkdl.data.spark.columns import to_arrow_field
 from sparkdl.data.spark.files import get_saved_reader_settings
-from sparkdl.data.spark.handles import WRITE_ATTEMPTS, CachedShardLocations, exclude_modules_from_gc
+from sparkdl.data.spark.handles import WRITE_ATTEMPTS, CachedShardLocations
 from sparkdl.data.spark.parquet_scan import is_direct_read_error
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
@@ -53,14 +53,6 @@ from sparkdl.storage.encryption import generate_key
 if TYPE_CHECKING:
     from pyspark import RDD
 
-__all__ = [
-    "SparkShards",
-    "exclude_modules_from_gc",
-    "resolve_dataframe_storage",
-    "resolve_scratch_folder",
-    "summarize_error",
-    "write_shards",
-]
 
 log = logging.getLogger(__name__)
 
