@@ -6,15 +6,11 @@ Only missing records are written, so the same command adds a new scenario to an 
 
 Each part has its scenarios in tests/support (see PARTS), and later code must:
 
-api         Accept the names, signatures, configuration keys, subcommands and flags. From 0.5.0, the [internal] members
-            of docs/api.toml and modules without __all__ are left out. Releases after 0.8.0 have no such record.
 files       Predict the same with the models, and continue the checkpoints and registries.
-requests    Give each HTTP request the same status and predictions. A status of 500 must have become 400. Error messages
-            are not pinned, nor are the 400s and nulls with which 0.5.0 answered omitted fields.
-exit_codes  Exit with the same codes.
+defaults    Continue the checkpoint of a fit without settings, from 0.6.0 on to the release's result.
+mlflow      Predict the same with a logged model. The oldest release with MLflow and those from 0.9.0 have this record.
 runs        Continue a checkpoint and a tuning journal of each task, to the release's results.
 registries  Update a registry of each kind of model that the last release wrote, without its base model.
-guesses     Infer the same, unless the change is declared. Only 0.7.0 and 0.8.0 have this record.
 quality     Have at most 5 % more error on each program. Seeds have a standard deviation of at most 3 %, and noisier
             programs run three.
 module      Load and resume a PyTorch module.
@@ -37,17 +33,14 @@ from tests.support.spark_processes import ROOT, environment
 
 # Each part's function, and the first version that can run it. Later parts read what "files" has written.
 PARTS = {
-    "api": ("api_snapshot:record", (0, 1)),
     "files": ("releases:record", (0, 1)),
-    "requests": ("released_requests:record", (0, 4)),
-    "exit_codes": ("released_commands:record", (0, 4)),
+    "defaults": ("released_defaults:record", (0, 1)),
+    "mlflow": ("releases:record_mlflow", (0, 1)),
     "runs": ("released_runs:record", (0, 4)),
     "registries": ("released_registries:record", (0, 7)),
-    "guesses": ("guesses.choices:record", (0, 6)),
     "quality": ("quality:record", (0, 2)),
     "module": ("releases:record_module", (0, 3)),  # needs PyTorch
 }
-DEFAULT_PARTS = [part for part in PARTS if part not in ("api", "guesses")]
 OUTPUT = "records"
 
 
@@ -86,15 +79,13 @@ def record_part(part, checkout, folder):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit", help="abbreviated hash of the release, which names its folder")
-    parser.add_argument(
-        "parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)} (default: all but api and guesses)"
-    )
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)} (default: all)")
     args = parser.parse_args()
     if unknown := set(args.parts) - PARTS.keys():
         parser.error(f"a part must be one of {', '.join(PARTS)}; got {', '.join(sorted(unknown))}")
     with tempfile.TemporaryDirectory() as temporary:
         checkout = extract_commit(ROOT, args.commit, Path(temporary, "release"))
-        for part in args.parts or DEFAULT_PARTS:
+        for part in args.parts or PARTS:
             print(f"recording {part}", flush=True)
             record_part(part, checkout, GOLDEN / args.commit)
 

@@ -41,6 +41,7 @@ PREVIOUS_RELEASE = RELEASES[-1]
 API_SNAPSHOTS = [release for release in RELEASES if (GOLDEN / release / "api.json").exists()]
 EPOCHS, STOP_STEP = 4, 7  # an epoch has 3 steps, so training stops in the middle of the third
 VERSION = tuple(map(int, sparkdl.__version__.split(".")[:2]))  # of the running code
+IS_FIRST_RELEASE = not Path(sparkdl.__file__).with_name("tuning").exists()  # the second one is also 0.1.0
 DAYS = [f"2024-01-0{day}" for day in range(1, 5)]
 
 
@@ -92,8 +93,13 @@ def make_rows(start=0):
     return pa.table({"a": a, "b": b, "color": color, "label": np.where(a > b, "yes", "no"), "value": 50 + 10 * a})
 
 
+def plan_checkpoints(folder, **options):
+    return importlib.import_module("sparkdl.ml" if IS_FIRST_RELEASE else "sparkdl").CheckpointPlan(
+        str(folder), **options
+    )
+
+
 def train(case, folder, epochs=EPOCHS, **options):
-    plan = getattr(sparkdl, "CheckpointPlan", None) or importlib.import_module("sparkdl.ml").CheckpointPlan
     net, label, loss = {
         "classification": (nn.Sequential((nn.Dense(4), nn.Tanh(), nn.Dense(2))), "label", None),
         "regression": (nn.Dense(1), "value", nn.MSE()),
@@ -109,7 +115,7 @@ def train(case, folder, epochs=EPOCHS, **options):
         optimizer=optim.SGD(0.1, 0.5),
         training=sparkdl.Training(epochs=epochs, batch_size=16, dtype="float64"),
         strategy=TreeAggregate(),
-        checkpoints=plan(str(folder), keep_last=1),
+        checkpoints=plan_checkpoints(folder, keep_last=1),
         workers=1,
         **options,
     )
@@ -232,6 +238,29 @@ def record_module(folder):
     model = train_module("module", 0)
     model.save(str(folder / "module" / "saved"))
     path.write_text(json.dumps(expected | {"module": predict(model)}) + "\n")
+
+
+def record_mlflow(folder):
+    """Add a logged MLflow model and its predictions. Its copy of sparkdl is left out, so today's code must read it."""
+    if IS_FIRST_RELEASE or (folder / "mlflow").exists():
+        return
+    import mlflow
+
+    from sparkdl.tracking.mlflow_model import upload_model
+
+    client = mlflow.MlflowClient("sqlite:///mlflow.db")
+    upload_model(client, client.create_run("0").info.run_id, sparkdl.load(str(folder / "tabular/model")))
+    (description,) = Path("mlruns").rglob("MLmodel")
+    shutil.copytree(description.parent, folder / "mlflow", ignore=shutil.ignore_patterns("code"))
+    add_records(folder / "mlflow.json", ["predictions"], lambda _: score_mlflow_model(folder / "mlflow"))
+
+
+def score_mlflow_model(path):
+    import mlflow
+
+    rows = make_rows(100).slice(0, 6).select(["a", "b", "color"]).to_pandas()
+    scored = mlflow.pyfunc.load_model(str(path)).predict(rows, params={"probability": True})
+    return np.asarray(scored).tolist()
 
 
 def search(folder, on_trial=None):
@@ -381,14 +410,13 @@ def record(folder):
     if (folder / "predictions.json").exists():
         return
     scratch = Path()  # relative, because models and registries store the paths that they were given
-    first_release = not Path(sparkdl.__file__).with_name("tuning").exists()
     expected = {}
-    for case in ("classification", "regression", "custom", *(() if first_release else ("tabular",))):
+    for case in ("classification", "regression", "custom", *(() if IS_FIRST_RELEASE else ("tabular",))):
         train(case, folder / case / "unfinished", callbacks=[StopMidEpoch()])
         model = train(case, folder / case / "finished")
         model.save(str(folder / case / "model"))
         expected[case] = predict(model)
-    if not first_release:
+    if not IS_FIRST_RELEASE:
         expected |= record_search(folder, scratch) | record_spark(folder, scratch)
     if VERSION >= (0, 2):
         expected |= record_tasks(folder, scratch)
