@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sparkdl.api.autoconfig import inference
-from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.label_detection import request_tags
 from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
@@ -64,13 +63,13 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
         DataError: If a named column is missing, or no column can be used as a feature.
     """
     given = select_columns(args, data)
-    return inference.infer_config(open_training_data(spark, data, given), data, given, COMMAND_LINE)[0]
+    return inference.infer_config(open_training_data(spark, data, given), data, given)[0]
 
 
 def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
     """Build the `Selection` from the command-line options and the [data] section."""
     has_split = bool(data.valid or data.spec.valid_column)
-    given = Selection(args.features, args.exclude, args.task, has_split=has_split)
+    given = Selection(args.features, args.exclude, args.task, has_split=has_split, checks_types=True)
     return given._replace(has_row_labels=args.task == "classification").keep_to_version(data.spec)
 
 

@@ -14,7 +14,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl.api.autoconfig.inference import infer_network
-from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_label
+from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.sources import expand_vector_features_in_spec
@@ -27,7 +27,7 @@ from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import apply_overrides
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
 from sparkdl.config.sections import DataConfig, TrainingConfig
-from sparkdl.data.ml_attributes import list_string_indexer_classes
+from sparkdl.data.ml_attributes import MAX_ENTRIES, list_string_indexer_classes
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import convert_frame, is_rdd, is_spark_frame
 from sparkdl.data.source.opening import open_source
@@ -244,7 +244,9 @@ def _infer_network(source: Source, spec: DataSpec, initial_model: Any) -> tuple[
     If `initial_model` is given, the inferred options are not applied, so that the model keeps its preprocessing.
     """
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
-    given = Selection(spec.features).keep_to_version(spec if model is None else model.data.spec)
+    given = Selection(spec.features, has_split=True, max_table_width=MAX_ENTRIES, encodes_images=False).keep_to_version(
+        spec if model is None else model.data.spec
+    )
     given = given.add_options(spec.to_dict())
     is_dense = model is not None and not model.data.spec.columns
     given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)

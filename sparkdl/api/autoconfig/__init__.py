@@ -1,6 +1,6 @@
-"""Inference of the features, the task and the network from the data, for `fit` and the command line.
+"""Inference of the features, the task and the network from the data, for `fit`, estimators and the command line.
 
-`profile` profiles each column from one sample, and `choice` derives the configuration. `EntryDefaults` holds the
-defaults that differ between entry points. After loading any stored model, a fit completes its `DataSpec` with the
-modules `arrays`, `encodings` and `targets`.
+A guess is a function of sampled values and of the user's `Selection`. `profile` describes each column of the sample,
+and `choice` derives the configuration. After loading any stored model, a fit completes its `DataSpec` with the rules in
+`arrays`, `encodings` and `targets`. Only `short_form`, `inference`, `reading` and `label_reading` read a `Source`.
 """

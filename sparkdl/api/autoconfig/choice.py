@@ -14,56 +14,11 @@ from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.arrow import get_element_type, is_text
-from sparkdl.data.ml_attributes import MAX_ENTRIES
 from sparkdl.nn.zoo.families import TABLE_NETWORKS
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import TASKS
 
 ARRAY_VALID_FRACTION = 0.15
-
-
-class EntryDefaults(NamedTuple):
-    """The inference defaults of one entry point. The entry points differ for backward compatibility.
-
-    Attributes:
-        takes_any_type: Whether listed features may have any type, which leaves their validation to the network.
-        expands_structs: Whether the fields of structs are features by default.
-        encodes_images: Whether image files get a pretrained encoder by default.
-        recognizes_pixels: Whether an array with the shape of an image selects a CNN.
-        follows_shape: Whether a `data.shape` with three axes selects a CNN.
-        max_table_width: Maximum length of a flat array that is read as tabular columns.
-        scaling_keeps_array: Whether a flat array of up to `max_table_width` values is read as one array, instead of as
-            tabular columns, if the user has set its scaling.
-        finds_words: Whether long vectors that are as sparse as hashed word counts get the kind "sparse_vector".
-        scales_any_array: Whether an array feature gets the default scaling and validation split with any network, and
-            not only with "mlp". The array is then standardized even if the user has set a scaling option.
-        splits_arrays: Whether an array feature gets a default validation split.
-    """
-
-    takes_any_type: bool = True
-    expands_structs: bool = True
-    encodes_images: bool = True
-    recognizes_pixels: bool = True
-    follows_shape: bool = True
-    max_table_width: int = 0
-    scaling_keeps_array: bool = True
-    finds_words: bool = False
-    scales_any_array: bool = False
-    splits_arrays: bool = True
-
-
-COMMAND_LINE = EntryDefaults(takes_any_type=False, expands_structs=False, follows_shape=False, scales_any_array=True)
-FIT_ON_PATH = EntryDefaults()
-FIT_ON_FRAME = EntryDefaults(finds_words=True)
-# A wider matrix more likely holds pixels or embeddings.
-FIT_ON_MATRIX = EntryDefaults(finds_words=True, max_table_width=100)
-ESTIMATOR = EntryDefaults(
-    encodes_images=False,
-    recognizes_pixels=False,
-    max_table_width=MAX_ENTRIES,
-    scaling_keeps_array=False,
-    splits_arrays=False,
-)
 
 
 class RuleInputs(NamedTuple):
@@ -72,7 +27,6 @@ class RuleInputs(NamedTuple):
     column: ColumnProfile
     kind: str
     given: Selection
-    defaults: EntryDefaults
 
     @property
     def holds_words(self) -> bool:
@@ -82,20 +36,20 @@ class RuleInputs(NamedTuple):
     @property
     def is_matrix(self) -> bool:
         """Whether the feature is a flat numeric array that is short enough to be read as tabular columns."""
-        column, kind, given, defaults = self
-        if kind != "array" or given.shape or (given.has_scaling and defaults.scaling_keeps_array):
+        column, kind, given = self
+        if kind != "array" or given.shape:
             return False
         has_numbers = not pa.types.is_boolean(get_element_type(column.type))
-        return has_numbers and len(column.shape) == 1 and column.shape[0] <= defaults.max_table_width
+        return has_numbers and len(column.shape) == 1 and column.shape[0] <= given.max_table_width
 
 
 # The first rule that applies names the network, and gives the reason.
 NETWORK_RULES: tuple[tuple[str, str, Callable[[RuleInputs], object]], ...] = (
     (DEFAULT, "data.columns is set", lambda s: s.given.has_columns),
     ("cnn", "data.image is set", lambda s: s.given.has_image_options),
-    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.defaults.follows_shape),
-    ("cnn", "the feature holds images", lambda s: s.kind == "image" and not s.defaults.encodes_images),
-    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels" and s.defaults.recognizes_pixels),
+    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3),
+    ("cnn", "the feature holds images", lambda s: s.kind == "image" and not s.given.encodes_images),
+    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels"),
     ("lstm_classifier", "the feature holds recordings of varying length", lambda s: s.kind == "recording"),
     (DEFAULT, "the feature is a narrow matrix", lambda s: s.is_matrix),
     ("mlp", "the feature is one array", lambda s: s.kind in ("array", "pixels")),
@@ -103,22 +57,20 @@ NETWORK_RULES: tuple[tuple[str, str, Callable[[RuleInputs], object]], ...] = (
 )
 
 
-def choose(
-    columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection, defaults: EntryDefaults
-) -> InferredConfig:
+def choose(columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection) -> InferredConfig:
     """Choose the configuration for profiled columns. `task` is the label's inferred task, if there is one.
 
     Raises:
         ConfigError: If the network that the user has named cannot read the columns.
         DataError: If a listed feature is unusable, or no column is usable.
     """
-    features, skipped, warnings = select_features(columns, data, given, defaults.takes_any_type)
+    features, skipped, warnings = select_features(columns, data, given)
     by_name = {column.name: column for column in columns}
     first = by_name[next(iter(features))]
     is_open = given.network is None and not (given.declares_array or given.has_columns)
-    if defaults.finds_words and is_open and first.words:
+    if given.finds_words and is_open and first.words:
         features = {first.name: {"kind": "sparse_vector", **first.words}} if len(features) == 1 else features
-    inputs = RuleInputs(first, features[first.name]["kind"], given, defaults)
+    inputs = RuleInputs(first, features[first.name]["kind"], given)
     default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(inputs))
     unlabeled = given.unlabeled_task
     named = given.task if given.label_kind or unlabeled else None
@@ -158,12 +110,10 @@ def _select_declared(features: Kinds) -> Kinds:
 
 def _choose_array_options(inputs: RuleInputs, network: str, default: str) -> Mapping[str, Any]:
     """Return the `DataSpec` options for the padding, the scaling and the validation split of a single array feature."""
-    column, kind, given, defaults = inputs
+    column, kind, given = inputs
     if kind == "recording":
         return {"pad": network in ("mlp", default)}
-    is_array = kind == "array" and not given.has_columns
-    is_for_mlp = network == "mlp" and (kind == "array" or default == "mlp")
-    if not (is_for_mlp or (is_array and defaults.scales_any_array)):
+    if network != "mlp" or (kind != "array" and default != "mlp"):
         return {}
     options: dict[str, Any] = {}
     if column.pixel_scale and given.reads_contents and not given.has_scaling:
@@ -171,8 +121,8 @@ def _choose_array_options(inputs: RuleInputs, network: str, default: str) -> Map
         mean, std = (float(f"{value:.3g}") for value in column.pixel_scale)
         channels = given.shape[-1] if len(given.shape) > 1 else 1
         options = {"mean": [mean] * channels, "std": [std] * channels}
-    elif defaults.scales_any_array or not given.has_scaling:
+    elif not given.has_scaling:
         options["standardize"] = True
-    if defaults.splits_arrays and not given.has_split:
+    if not given.has_split:
         options["valid_fraction"] = ARRAY_VALID_FRACTION
     return options

@@ -62,7 +62,7 @@ SKIPPING_RULES: tuple[tuple[str, Callable[[ColumnProfile, Selection, str], bool]
 
 
 def select_features(
-    columns: Sequence[ColumnProfile], data: DataConfig, given: Selection, takes_any_type: bool
+    columns: Sequence[ColumnProfile], data: DataConfig, given: Selection
 ) -> tuple[Kinds, dict[str, str], tuple[str, ...]]:
     """Return the kind of each feature, the reason for leaving out each other column, and warnings.
 
@@ -82,7 +82,7 @@ def select_features(
     features: Kinds = {}
     for column in (column for column in columns if column.name not in skipped):
         kind = {"kind": "chat"} if given.task == GENERATION else choose_kind(column, given, is_alone)
-        if kind is None and given.features and takes_any_type:
+        if kind is None and given.features and not given.checks_types:
             kind = {"kind": "other"}
         if reason := explain_unusable(column, kind, given.unlabeled_task):
             skipped[column.name] = reason

@@ -10,10 +10,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.api.autoconfig.choice import ESTIMATOR, EntryDefaults, choose
+from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.features import order_texts
-from sparkdl.api.autoconfig.label_detection import detect_task, read_labelled_sample
+from sparkdl.api.autoconfig.label_detection import detect_task
+from sparkdl.api.autoconfig.label_reading import read_labelled_sample
 from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS, infer_task
 from sparkdl.api.autoconfig.look_alikes import review_integer_lists
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
@@ -34,9 +35,7 @@ from sparkdl.tasks import Task
 log = logging.getLogger(__name__)
 
 
-def infer_config(
-    source: Source, data: DataConfig, given: Selection, defaults: EntryDefaults
-) -> tuple[InferredConfig, ColumnHints]:
+def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[InferredConfig, ColumnHints]:
     """Infer the configuration from the result of `Source.open_candidates`. Also return the column hints for the fit.
 
     Raises:
@@ -45,7 +44,7 @@ def infer_config(
     """
     spec = data.spec
     path = data.train or ""
-    names = _list_candidates(source.schema.empty_table(), spec, given, defaults)
+    names = _list_candidates(source.schema.empty_table(), spec, given)
     sample = read_labelled_sample(source, spec, names, given)
     if sample.num_columns and not sample.num_rows:
         raise DataError(f"{path or 'The data'} must have rows; got no rows. Check the path and any row filter.")
@@ -60,7 +59,7 @@ def infer_config(
     task = None
     if given.label_kind is None and given.unlabeled_task is None:
         task = _infer_task(source, sample, spec, given)
-    config = _report(choose(columns, task, data, given, defaults))
+    config = _report(choose(columns, task, data, given))
     profiles = {column.name: column for column in columns if column.name in config.features}
     is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
     return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled=is_scaled)
@@ -72,7 +71,7 @@ def infer_network(source: Source, data: DataConfig, given: Selection) -> Inferre
     columns = [ColumnProfile(name, pa.null()) for name in names]
     if len(names) == source.column_names.count(names[0]) == 1 and not given.has_columns:
         columns = _review_lists([sample_and_profile(source, names[0])], source.read_sample, data.spec, given)
-    return _report(choose(columns, None, data, given, ESTIMATOR))
+    return _report(choose(columns, None, data, given))
 
 
 def _review_lists(
@@ -100,7 +99,7 @@ def _report(config: InferredConfig) -> InferredConfig:
     return config
 
 
-def _list_candidates(empty: pa.Table, spec: DataSpec, given: Selection, defaults: EntryDefaults) -> list[str]:
+def _list_candidates(empty: pa.Table, spec: DataSpec, given: Selection) -> list[str]:
     """Return the names of the candidate features, spelled as the user wrote them.
 
     `empty` is a table without rows that has the schema of the data.
@@ -117,7 +116,7 @@ def _list_candidates(empty: pa.Table, spec: DataSpec, given: Selection, defaults
     excluded = {*spec.label_columns, spec.weight, spec.valid_column, *given.exclude}
     names = [name for name in given.features or empty.column_names if name not in excluded]
     require_columns_exactly_once(names, empty.column_names)
-    if given.features or not defaults.expands_structs:
+    if given.features:
         return names
     ignored = {name.lower() for name in excluded if name}
     return list(dict.fromkeys(leaf for name in names for leaf in _list_leaves(name, empty[name].type, ignored)))

@@ -22,7 +22,7 @@ SPLIT_KEYS = ("valid_fraction", "valid_column", "valid_time")
 
 
 class Selection(NamedTuple):
-    """The user's settings that constrain the inferred configuration.
+    """The settings of the user and of the entry point that constrain the inferred configuration.
 
     Attributes:
         features: The feature columns. By default, all usable columns.
@@ -45,6 +45,10 @@ class Selection(NamedTuple):
         resumed_features: The features of the checkpoint to resume, in their order.
         resumed_task: The task stored in the checkpoint to resume. If none is stored and the checkpoint has the default
             loss, it is "classification".
+        max_table_width: The maximum length of a vector whose entries are read as tabular columns.
+        finds_words: Whether long vectors that are as sparse as hashed word counts get the kind "sparse_vector".
+        encodes_images: Whether image files get a pretrained encoder by default, instead of a CNN.
+        checks_types: Whether a listed feature must have a column kind. Otherwise the network validates it.
     """
 
     features: Sequence[str] = ()
@@ -65,6 +69,10 @@ class Selection(NamedTuple):
     has_row_labels: bool = False
     resumed_features: Sequence[str] = ()
     resumed_task: str | None = None
+    max_table_width: int = 0
+    finds_words: bool = False
+    encodes_images: bool = True
+    checks_types: bool = False
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""

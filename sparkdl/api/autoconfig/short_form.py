@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._text import format_names, match_name
-from sparkdl.api.autoconfig.choice import FIT_ON_FRAME, FIT_ON_MATRIX, FIT_ON_PATH, choose
+from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.folders import open_folder, select_split
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.label_detection import request_tags
@@ -58,6 +58,7 @@ from sparkdl.tasks.registry import (
 log = logging.getLogger(__name__)
 
 INFERRED = RuleSource("inferred from the data", choose.__module__)
+MAX_MATRIX_WIDTH = 100  # a wider matrix more likely holds pixels or embeddings
 CREDITED = ("features", "label", "standardize", "mean", "std", "pad", "valid_fraction")
 WEIGHT_NAME = re.compile(r"(?i)imagenet\w*|default|pretrained")  # as Keras and torchvision take them
 ROLES = ("features", "label", "task", "weight", "valid_column", "text", "defaults_version")
@@ -266,7 +267,8 @@ def _infer_call(
     if FEATURES in vectors and not features:  # in Spark ML, the other columns are inputs of its stages
         given = given._replace(features=[FEATURES])
     is_matrix = data.is_matrix or (vectors and vectors.issuperset(given.features))
-    defaults = FIT_ON_MATRIX if is_matrix else FIT_ON_PATH if source.path else FIT_ON_FRAME
+    width = MAX_MATRIX_WIDTH if is_matrix and not given.has_scaling else 0
+    given = given._replace(max_table_width=width, finds_words=source.path is None)
     candidates = source.open_candidates(draft, given.features, given.exclude, request_tags(draft, given))
     if lacks_label(draft):
         names = candidates.column_names
@@ -275,7 +277,7 @@ def _infer_call(
             f"{format_names(names)}.{advise_on_header((), names) if source.path else ''}"
         )
     with source.supervise():
-        inferred, hints = infer_config(candidates, DataConfig(draft, source.path or ""), given, defaults)
+        inferred, hints = infer_config(candidates, DataConfig(draft, source.path or ""), given)
     chosen = inferred.spec_arguments
     if "task" in chosen and not given.has_row_labels:  # a spec or the classes only imply classification
         arguments["task"] = chosen["task"]

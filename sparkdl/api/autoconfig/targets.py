@@ -1,4 +1,4 @@
-"""Reading the label column ahead of a fit, to collect its tags and choose the loss."""
+"""The tags of a multi-label target, from the first lists and the distinct labels."""
 
 from __future__ import annotations
 
@@ -9,15 +9,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.api.autoconfig.arrays import expect_image_files
-from sparkdl.api.autoconfig.labels import collect_distinct
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
+from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.io.normalize import normalize_string
-from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.source.base import Source
-from sparkdl.data.source.opening import find_file_format, open_source
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text_labels import (
     choose_separator,
     collect_tags,
@@ -30,37 +24,16 @@ from sparkdl.errors import DataError
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import (
     applies_activation,
-    check_loss_suits_labels,
-    choose_loss,
-    choose_task,
 )
 
 log = logging.getLogger(__name__)
 
 MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row in the shards
 MAX_TAG_STRINGS = 1_000_000  # distinct lists written as strings, which the driver splits
-FIRST_LISTS = 100  # of integers, which show whether they are tags or multi-hot vectors
 BINARY_LABELS = {"0", "1", "0.0", "1.0", "true", "false"}
 
 
-def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:
-    """Detect a multi-label target, collect its class names ("tags"), and choose the task's default loss.
-
-    Raises:
-        ConfigError: If the loss does not support several labels per row.
-        DataError: If a tag column has no tags or too many.
-    """
-    loss = choose_loss(spec, loss)
-    # The user's tags leave open how strings separate them.
-    is_open = not spec.tags or (spec.spaced_tags is None and not any(" " in str(tag) for tag in spec.tags))
-    if choose_task(spec, loss).collects_tags(loss) and isinstance(spec.label, str) and is_open:
-        spec = _collect_tags(open_source(data), spec, loss)
-    loss = choose_loss(spec, loss)
-    check_loss_suits_labels(spec, loss)
-    return spec, loss
-
-
-def _may_hold_tags(
+def may_hold_tags(
     dtype: pa.DataType, spec: DataSpec, loss: Loss | None, read_first: Callable[[], list[list[Any]]]
 ) -> bool:
     """Return whether a label column must be scanned for tags. `read_first` returns the first label lists."""
@@ -84,28 +57,7 @@ def _may_hold_tags(
     return not (values and (is_multi_hot or repeat_items(lists) or min(values) < 0))
 
 
-def _collect_tags(source: Source, spec: DataSpec, loss: Loss | None) -> DataSpec:
-    """Return the spec with the tags in the label column, or unchanged if the labels cannot be tags."""
-    names = spec.label_columns
-    file_format = find_file_format(source)
-    if file_format is None or (file_format in TEXT_FORMATS and loss is None):  # text files are slow to parse
-        return spec
-    # The labels of a folder of images can be read before the encoding of its images is known.
-    source = source.select(expect_image_files(spec), names=names)
-    dtype = next((get_logical_type(field.type) for field in source.get_fields(names)), pa.null())
-
-    def read_first() -> list[list[Any]]:
-        return [row[0] for row in source.sample_rows(names, SAMPLE_ROWS)[:FIRST_LISTS]]
-
-    if not _may_hold_tags(dtype, spec, loss, read_first):
-        return spec
-    is_written = is_text(dtype)
-    most = MAX_TAG_STRINGS if is_written else MAX_TAGS
-    values = collect_distinct(source.iterate_distinct(names, most + 1, flattens=not is_written), most + 1)
-    return _add_tags(spec, values, is_written)
-
-
-def _add_tags(spec: DataSpec, values: set[Any], is_written: bool) -> DataSpec:
+def add_tags(spec: DataSpec, values: set[Any], is_written: bool) -> DataSpec:
     """Return `spec` with `tags` set to the classes of a multi-label target, collected from `values`.
 
     If `is_written` is true, `values` are distinct label strings that each list several tags. Otherwise they are the

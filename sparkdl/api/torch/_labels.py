@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl._text import format_names
+from sparkdl.api.autoconfig.label_reading import resolve_multilabel_target
 from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
-from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec

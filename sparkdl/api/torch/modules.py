@@ -16,8 +16,7 @@ import numpy as np
 
 from sparkdl._typing import Label, Shape
 from sparkdl.api.autoconfig.arrays import expect_image_files
-from sparkdl.api.autoconfig.label_detection import resolve_mask_loss
-from sparkdl.api.autoconfig.targets import resolve_multilabel_target
+from sparkdl.api.autoconfig.label_reading import resolve_mask_loss, resolve_multilabel_target
 from sparkdl.api.torch._labels import follow_label_names
 from sparkdl.api.torch._tasks import describe_step_loss, keep_function_task, needs_probabilities
 from sparkdl.api.training.columns import (

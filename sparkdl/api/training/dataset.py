@@ -15,8 +15,8 @@ from typing import Any, cast
 from sparkdl._counting import show_count
 from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.encodings import INFERRED
+from sparkdl.api.autoconfig.label_reading import resolve_multilabel_target
 from sparkdl.api.autoconfig.reading import infer_columns, infer_label_unit
-from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.api.sources import broadcast, create_backend, select_splits
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows

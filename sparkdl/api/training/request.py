@@ -14,7 +14,7 @@ from typing import Any, cast
 import numpy as np
 
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.label_detection import add_detected_task, resolve_label
+from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master

@@ -22,7 +22,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl._text import match_name
-from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection
@@ -196,7 +195,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
         args.set = [*args.set, *_format_overrides(chosen)]
         draft = _load_draft(args)
     given, stored = _describe_overrides(args, table, draft)
-    inferred, hints = infer_config(open_training_data(spark, draft.data, given), draft.data, given, COMMAND_LINE)
+    inferred, hints = infer_config(open_training_data(spark, draft.data, given), draft.data, given)
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
     for key in SCALING if stored is not None else ():  # the model keeps its own
         defaults["data"].pop(key, None)

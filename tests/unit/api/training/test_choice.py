@@ -37,11 +37,9 @@ def pad(lists, value=0, length=48, at_start=False):
     return [fill + each if at_start else each + fill for each, fill in zip(lists, fills, strict=True)]
 
 
-def infer(columns, defaults=choice.FIT_ON_FRAME, **given):
+def infer(columns, **given):
     rows = pa.table({"y": [0, 1] * (COUNT // 2)} | columns)
-    return infer_config(
-        open_source(rows), DataConfig(DataSpec([""], "y"), "rows.parquet"), Selection(**given), defaults
-    )[0]
+    return infer_config(open_source(rows), DataConfig(DataSpec([""], "y"), "rows.parquet"), Selection(**given))[0]
 
 
 NETWORKS = {
@@ -55,10 +53,10 @@ NETWORKS = {
     "data.columns is set": ("tabular", {"x": VECTORS}, {"has_columns": True}),
     "data.image is set": ("cnn", {"x": PHOTOS}, {"has_image_options": True}),
     "data.shape is that of an image": ("cnn", {"x": DIGITS}, {"shape": (16, 16, 1)}),
-    "the feature holds images": ("cnn", {"x": PHOTOS}, {"defaults": choice.ESTIMATOR}),
+    "the feature holds images": ("cnn", {"x": PHOTOS}, {"encodes_images": False}),
     "the feature has the shape of an image": ("cnn", {"x": np.zeros((COUNT, 8, 8)).tolist()}, {}),
     "the feature holds recordings of varying length": ("lstm_classifier", {"x": RECORDINGS}, {}),
-    "the feature is a narrow matrix": ("tabular", {"x": VECTORS}, {"defaults": choice.FIT_ON_MATRIX}),
+    "the feature is a narrow matrix": ("tabular", {"x": VECTORS}, {"max_table_width": 100}),
     "the feature is one array": ("mlp", {"x": VECTORS}, {}),
     "the features form a table": ("tabular", {"x": PHOTOS, "tokens": TOKENS, "zip": [10_000 + i for i in IDS]}, {}),
 }
@@ -148,11 +146,11 @@ def test_a_run_of_an_earlier_release_keeps_its_choices():
     assert list(infer({"id": IDS, "x": RECORDINGS}, **given).features) == ["id"]
 
 
-@pytest.mark.parametrize("defaults", [choice.COMMAND_LINE, choice.FIT_ON_PATH, choice.FIT_ON_MATRIX])
-def test_only_rarely_lit_pixels_share_one_scale(defaults):
-    options = infer({"x": DIGITS}, defaults).options
+@pytest.mark.parametrize("width", [0, 100])
+def test_only_rarely_lit_pixels_share_one_scale(width):
+    options = infer({"x": DIGITS}, max_table_width=width).options
     assert options == {"mean": [0], "std": [pytest.approx(np.std(DIGITS), rel=0.01)], "valid_fraction": 0.15}
-    assert infer({"x": RNG.integers(0, 256, (COUNT, 256)).tolist()}, defaults).options["standardize"]
+    assert infer({"x": RNG.integers(0, 256, (COUNT, 256)).tolist()}, max_table_width=width).options["standardize"]
 
 
 @pytest.mark.parametrize(
@@ -172,7 +170,7 @@ def test_what_cannot_be_learned_is_refused_in_the_users_terms(columns, network, 
 
 
 def test_a_named_mlp_standardizes_a_narrow_matrix():
-    options = infer({"x": VECTORS}, choice.FIT_ON_MATRIX, network="mlp").options
+    options = infer({"x": VECTORS}, max_table_width=100, network="mlp").options
     assert options == {"standardize": True, "valid_fraction": 0.15}
 
 
@@ -181,7 +179,7 @@ def test_only_an_id_names_numbered_images(tmp_path):
     shuffled = RNG.permutation(IDS)
     path = write_table(tmp_path / "a.csv", index=IDS, age=IDS, id=shuffled, angle=shuffled[::-1])
     data = DataConfig(DataSpec([""], "angle"), path)
-    config, _ = infer_config(open_source(open_file_dataset(path)), data, Selection(network="cnn"), choice.FIT_ON_PATH)
+    config, _ = infer_config(open_source(open_file_dataset(path)), data, Selection(network="cnn"))
     assert (list(config.features), config.regression) == (["id"], True)
 
 

@@ -14,8 +14,8 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, Progress, nn
 from sparkdl.__main__ import main
+from sparkdl.api.autoconfig.label_reading import resolve_multilabel_target
 from sparkdl.api.autoconfig.labels import infer_task
-from sparkdl.api.autoconfig.targets import resolve_multilabel_target
 from sparkdl.dashboard.page import extract_embedded_report_data
 from tests.support.browser import opened
 
