@@ -445,9 +445,6 @@ class DataSpec:
         area = next((sum(step.scale) / 2 for step in steps if isinstance(step, RandomResizedCrop)), None)
         return self if area == self._crop_area else replace(self, _crop_area=area)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"arguments": {}, **state})  # pickles of earlier releases lack that field
-
     def _normalize_module_arguments(self) -> None:
         """Convert the values of `arguments` to tuples, and expand a dict in `features`."""
         features: object = self.features

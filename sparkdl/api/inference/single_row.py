@@ -90,9 +90,6 @@ class RowEncoder:
 class RawColumnValueEncoder:
     """Converts raw Python values of one feature column to the numbers that the network reads."""
 
-    # Pickled models of version 0.2.0 refer to these methods. `TrainedModel` discards the unpickled encoder.
-    _encode_number = _encode_time = None
-
     def __init__(self, info: DataInfo, feature: Feature, *, logs_unseen: bool = True) -> None:
         self._logs_unseen = logs_unseen and feature.index_vocabulary is not None
         self._feature = feature

@@ -50,7 +50,6 @@ class _ColumnLayout(NamedTuple):
     column: Input
     param_name: str
     inputs: slice
-    unused: object  # models that earlier releases pickled have a field here
     outputs: slice
 
 
@@ -128,7 +127,7 @@ class TableEmbedding(Layer):
             y[:, self._wave_outputs] += embed_periodically(*self._list_wave_arguments(p, x, y.dtype))
         if self._category_columns:
             embed_columns(memoize(p, self._memo_key, self._collect_tables), x, y)
-        for column, name, inputs, _, outputs in self._other_columns:
+        for column, name, inputs, outputs in self._other_columns:
             y[:, outputs] = _embed_lists(p[name]["E"], x[:, inputs].astype(np.intp)) if column.size else x[:, inputs]
         return y, x
 
@@ -146,7 +145,7 @@ class TableEmbedding(Layer):
         if self._category_columns:
             zero_untouched_gradients(g)
             embed_columns_grad(memoize(g, self._memo_key, self._collect_tables), x, dy)
-        for column, name, inputs, _, outputs in self._other_columns:
+        for column, name, inputs, outputs in self._other_columns:
             if column.size:
                 index = x[:, inputs].astype(np.intp)
                 samples, entries = np.nonzero(index)
@@ -154,7 +153,7 @@ class TableEmbedding(Layer):
         return np.zeros(x.shape, dy.dtype) if ctx.dx else dy
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        return {f"{name}/E": range(at.start, at.stop) for column, name, at, _, _ in self._columns if column.size}
+        return {f"{name}/E": range(at.start, at.stop) for column, name, at, _ in self._columns if column.size}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[0]
@@ -166,7 +165,7 @@ class TableEmbedding(Layer):
         outputs = slice(0, 0)
         for column, inputs in Inputs(self.inputs).iter_column_slices():
             outputs = slice(outputs.stop, outputs.stop + self._get_output_width(column))
-            layouts.append(_ColumnLayout(column, escape_column_name(column), inputs, None, outputs))
+            layouts.append(_ColumnLayout(column, escape_column_name(column), inputs, outputs))
         return layouts
 
     @cached_property

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import pickle
 import shutil
-from datetime import datetime
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -68,12 +66,6 @@ def test_resuming_a_pytorch_module_restores_its_frozen_weights(release, tmp_path
     model = releases.train_module(folder, seed=1)
     assert model.updates == 3 * EPOCHS - STOP_STEP
     np.testing.assert_allclose(predict(model), read_expected(release, "module"), rtol=1e-6)
-
-
-def test_pickled_model_that_had_predicted_one_row_predicts_the_same():
-    # Version 0.2.0 pickled the model together with its prediction for this row.
-    model, expected = pickle.loads((GOLDEN / "aff6cf51/used_model.pickle").read_bytes())
-    np.testing.assert_allclose(model.predict({"x": 3.0, "c": "a", "t": datetime(2020, 1, 5)}), expected, rtol=1e-5)
 
 
 def test_load_accepts_custom_classes_by_kind():
