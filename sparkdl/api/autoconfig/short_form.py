@@ -93,7 +93,7 @@ class GivenArguments(NamedTuple):
     """The arguments of `fit` that control inference.
 
     Attributes:
-        columns: The keywords `label`, `features` and `task`, as far as the user has passed them.
+        columns: The keywords `label`, `features` and `task`, which are None if omitted.
         read_settings: Returns the settings of the checkpoint to resume, if any.
     """
 
@@ -114,6 +114,7 @@ def complete_call(data: Source, valid: Any, passed: GivenArguments) -> Call:
         ConfigError: If the label is missing, or a keyword conflicts with `spec`.
         DataError: If a named column is missing, or no column can be a feature.
     """
+    passed = passed._replace(columns={key: value for key, value in passed.columns.items() if value is not None})
     if isinstance(passed.net, DataSpec | HistorySpec) and passed.spec is None:
         passed = passed._replace(net=None, spec=passed.net)
     net, spec = passed[:2]

@@ -1,8 +1,9 @@
-"""Resolving a pretrained model's name from a stored fine-tuned model, since the base model's files may be gone."""
+"""What a fit takes from the model in `weights`: its input columns, its PyTorch module, and its base model's name."""
 
 from __future__ import annotations
 
 import copy
+import logging
 import os
 import posixpath
 from contextlib import suppress
@@ -10,14 +11,41 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
 from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import Config
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
 from sparkdl.fields import PretrainedName
+from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders
+
+log = logging.getLogger(__name__)
+
+
+def bind_weights(source: Source, weights: Any, label: Any, features: Any) -> tuple[Source, Any]:
+    """Return the data and the weights, after a model from `from_pretrained` has chosen its columns in the data."""
+    weights = getattr(weights, "trained", weights)  # a Spark ML model
+    if not isinstance(weights, TrainedModel) or OPEN not in weights.data.detected:
+        return source, weights
+    labelled = weights._with_label(label) if isinstance(label, str) else weights
+    weights, rows = bind_columns(labelled, source.data, features)
+    return open_source(rows), weights
+
+
+def find_loaded_module(weights: Any) -> Any:
+    """Return the PyTorch module that `from_pretrained` has imported as `weights`, or None."""
+    module = weights._loaded_module if isinstance(weights, TrainedModel) else None
+    if is_lightning_module(module) and "training_step" in list_overrides(module):
+        log.warning(
+            "a model from from_pretrained is trained without training_step and configure_optimizers. To use them, pass "
+            "the LightningModule as the network instead"
+        )
+    return module
 
 
 def identify_base_model(name: Any, weights: Any) -> Any:

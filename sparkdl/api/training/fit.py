@@ -1,4 +1,4 @@
-"""The `fit` function, which trains a network on a DataFrame or on local data."""
+"""The `fit` function: open the data, guess the omitted arguments, write the shards, plan, and train."""
 
 from __future__ import annotations
 
@@ -15,21 +15,16 @@ from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
 from sparkdl.api.autoconfig.short_form import Call, GivenArguments, complete_call
 from sparkdl.api.autoconfig.stored import read_resumed_settings
-from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
-from sparkdl.api.training.base_models import identify_base_model
+from sparkdl.api.training.base_models import bind_weights, find_loaded_module, identify_base_model
 from sparkdl.api.training.display import FitProgressDisplay, title_network
 from sparkdl.api.training.execution import Outcome, train
 from sparkdl.api.training.finishing import awaits_refit
-from sparkdl.api.training.keywords import (
-    ARGUMENT_HINTS,
-    merge_learning_rate,
-    merge_training,
-)
+from sparkdl.api.training.keywords import ARGUMENT_HINTS, keep_recipe, merge_learning_rate, merge_training
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
-from sparkdl.api.training.plan import read_and_plan
+from sparkdl.api.training.plan import write_shards_and_plan
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recording import record_call
 from sparkdl.api.training.refit import refit_on_all_rows
@@ -52,7 +47,6 @@ from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
-from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks.history_spec import HistorySpec
@@ -200,39 +194,27 @@ def fit(
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     if isinstance(valid, float):
         raise ConfigError(f'valid must be a validation set; got {valid}. Write spec={{"valid_fraction": {valid}}}.')
-    source = open_source(data)
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
-    weights = getattr(weights, "trained", weights)  # a Spark ML model
-    if isinstance(weights, TrainedModel) and OPEN in weights.data.detected:
-        labelled = weights._with_label(label) if isinstance(label, str) else weights
-        weights, rows = bind_columns(labelled, source.data, features)
-        source = open_source(rows)
+
+    source, weights = bind_weights(open_source(data), weights, label, features)
+
     net = identify_base_model(net, weights)
-    named = {"label": label, "features": features, "task": task}
-    columns = {key: value for key, value in named.items() if value is not None}
+    columns = {"label": label, "features": features, "task": task}
     read_settings = partial(read_resumed_settings, to_checkpoint_plan(checkpoints))
     passed = GivenArguments(net, spec, columns, exclude, loss, classes, weights, read_settings)
     call = complete_call(source, valid, passed)
-    sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
-    fine_tunes = optimizer is None and weights is not None
-    if call.keeps_recipe and (sets_keys or fine_tunes) and training.recipe is None:
-        training = replace(training, recipe=True)
+
+    training = keep_recipe(training, optimizer, weights) if call.keeps_recipe else training
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(call.net, given)
-    rules = converted["optimizer"], converted["schedule"]
-    training = resolve_training_options(converted["training"], effort)
-    loaded = weights._loaded_module if isinstance(weights, TrainedModel) and net is None else None
-    if is_lightning_module(loaded) and "training_step" in list_overrides(loaded):
-        log.warning(
-            "a model from from_pretrained is trained without training_step and configure_optimizers. To use them, pass "
-            "the LightningModule as the network instead"
-        )
-    model = run_fit(
+    rules = converted["optimizer"], converted["schedule"], resolve_training_options(converted["training"], effort)
+    return run_fit(
         call,
-        FitSettings(call.net, call.loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
+        FitSettings(call.net, call.loss, *rules, metrics, resolve_callbacks(callbacks), scale_lr),
         on_start=on_start,
         on_interrupt=on_interrupt,
+        loaded_module=find_loaded_module(weights) if net is None else None,
         classes=classes,
         strategy=strategy,
         checkpoints=checkpoints,
@@ -241,7 +223,6 @@ def fit(
         workers=workers,
         backend=backend,
     )
-    return model if loaded is None else replace(model, _loaded_module=loaded)
 
 
 def run_fit(
@@ -250,15 +231,18 @@ def run_fit(
     *,
     on_start: Callable[[FitSpec], None] | None,
     on_interrupt: OnInterrupt,
+    loaded_module: Any = None,
     **options: Any,
 ) -> TrainedModel:
     """Write the shards, plan and train, after the omitted arguments of `fit` have been inferred.
 
     `options` are passed to `resolve_arguments`. The model's metrics on the test rows of `call` are shown at the end.
+    The model keeps `loaded_module` for `to_torch`.
     """
     spec = call.spec
     source = open_source(call.data, spec)
     valid = None if call.valid is None else open_source(call.valid, spec)
+    options["knows_task"] = bool(call.hints.profiles)
     network = title_network(settings.net)
     display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec), network, call.choices)
 
@@ -277,13 +261,12 @@ def run_fit(
         return replace(resolved, hints=call.hints, decisions=[*call.decisions, *resolved.decisions])
 
     with warn_of_earlier_result(), source.supervise() as stop:
-        options["knows_task"] = bool(call.hints.profiles)
         request = resolve()
         warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display, warn_once():
             Callbacks(display.callbacks).start_phase("reading the data")
             with ExitStack() as resources:
-                request, dataset, plan = read_and_plan(request, resolve, resources)
+                request, dataset, plan = write_shards_and_plan(request, resolve, resources)
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 display.show_plan(plan, request.recipe, dataset)
@@ -294,7 +277,9 @@ def run_fit(
             display.show_outcome(outcome.model)
             if call.test is not None and outcome.model.stop_reason != INTERRUPTED:
                 display.show_test(outcome.model, call.test)
-            outcome.model = replace(outcome.model, record=display.collector.to_json_or_none())
+            outcome.model = replace(
+                outcome.model, record=display.collector.to_json_or_none(), _loaded_module=loaded_module
+            )
     _warn_untrained_and_propagate_stop(outcome.model, outcome.run, request.checkpoints, stop, on_interrupt)
     return outcome.model
 

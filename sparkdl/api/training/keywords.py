@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any
 
 from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT
@@ -71,6 +71,13 @@ def merge_learning_rate(optimizer: Any, lr: float | None) -> Any:
     keys: dict[str, Any] = {"name": optimizer} if isinstance(optimizer, str) else dict(optimizer or {})
     require_agreement("lr", lr, "optimizer", keys.setdefault("lr", lr))
     return keys
+
+
+def keep_recipe(training: Training, optimizer: Any, weights: Any) -> Training:
+    """Return `training` with the recipe turned on, if only `weights` or optimizer options such as `lr` are given."""
+    sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
+    fine_tunes = optimizer is None and weights is not None
+    return replace(training, recipe=True) if (sets_keys or fine_tunes) and training.recipe is None else training
 
 
 def require_agreement(name: str, value: object, argument: str, other: object) -> None:

@@ -159,10 +159,10 @@ class FitPlan:
         return "; ".join(parts)
 
 
-def read_and_plan(
+def write_shards_and_plan(
     request: FitRequest, resolve: Callable[..., FitRequest], resources: ExitStack
 ) -> tuple[FitRequest, Dataset, FitPlan]:
-    """Read the data and plan the fit. Return (request, dataset, plan). The dataset stays open until `resources` closes.
+    """Write the shards and plan the fit. Return (request, dataset, plan). The shards last until `resources` closes.
 
     If planning fails with the `training_step` of a `LightningModule`, it is retried with a new request from `resolve`
     that does not use `training_step`. The returned request is the one that was planned.
@@ -176,7 +176,7 @@ def read_and_plan(
         resources.close()
         with suppress(ConfigError):  # the first error is then the one to report
             request = resolve(importer=partial(import_network_and_loss, step_failure=error))
-            return read_and_plan(request, resolve, resources)
+            return write_shards_and_plan(request, resolve, resources)
         raise
 
 
