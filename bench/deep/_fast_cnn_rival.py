@@ -12,7 +12,7 @@ import pandas as pd
 
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.vision.augment import augment
-from sparkdl.data.vision.decode import decode_image
+from sparkdl.data.vision.views import ImageView
 from sparkdl.train.step.allocator import retain_freed_memory
 
 SCORED_BATCH_SIZE = 200
@@ -50,7 +50,7 @@ def apply_muon(kernel: Any, momentum: Any, lr: float, muon: Any) -> None:
 
 def decode_rows(rows: pd.DataFrame) -> tuple[Any, Any]:
     """Return the images (N, H, W, 3) and the class indices (N,) of rows that have every class."""
-    x = np.stack([decode_image(file, 3) for file in rows.x])
+    x = np.stack([ImageView(None, 3, "none").render(file)[0] for file in rows.x])
     return x, np.unique(rows.y, return_inverse=True)[1]
 
 

@@ -27,7 +27,7 @@ from sklearn.preprocessing import StandardScaler
 import sparkdl
 from bench.deep.networks import read_split
 from bench.support.report import Row, arguments, report
-from sparkdl.data.vision.decode import decode_image
+from sparkdl.data.vision.views import ImageView
 
 TEST_ROWS = 1000
 # The network, the shape of its inputs and the numbers of training rows, by data set.
@@ -52,7 +52,7 @@ def read_rows(name: str, count: int) -> tuple[pd.DataFrame, pd.DataFrame]:
 
 
 def _flatten(rows: pd.DataFrame) -> pd.DataFrame:
-    images = (decode_image(x, 3, (32, 32), "stretch") if isinstance(x, bytes) else x for x in rows.x)
+    images = (ImageView((32, 32), 3, "stretch").render(x)[0] if isinstance(x, bytes) else x for x in rows.x)
     return pd.DataFrame({"x": [np.ravel(x).astype(np.float32) for x in images], "y": rows.y.to_numpy()})
 
 

@@ -22,7 +22,7 @@ import pandas as pd
 import sparkdl
 from bench.data.folder import require_data
 from bench.support.report import Row, arguments, report
-from sparkdl.data.vision.decode import decode_image
+from sparkdl.data.vision.views import ImageView
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
@@ -57,7 +57,7 @@ def measure(
 def measure_fixed_recipe(split: Split, net: str, spec: dict[str, Any]) -> tuple[float, float]:
     """Measure what a practitioner would try first."""
     is_photo = spec is PHOTOS
-    sample = [decode_image(x, 3, (32, 32), "stretch") if is_photo else x for x in split[0].x[:1000]]
+    sample = [ImageView((32, 32), 3, "stretch").render(x)[0] if is_photo else x for x in split[0].x[:1000]]
     values = np.reshape(sample, (-1, spec["shape"][-1])).astype(float)
     scaled = spec | {"mean": values.mean(axis=0).tolist(), "std": (values.std(axis=0) + 1e-3).tolist()}
     augment = ["flip", {"name": "random_crop", "padding": 2, "mode": "reflect"}] if is_photo else []

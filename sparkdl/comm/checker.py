@@ -7,13 +7,12 @@ vector element tracks which ranks were added to it and in what order. The same o
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
 from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
 from sparkdl.core.interfaces import Recv, ScheduleStep, Send
-from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.errors import SparkdlError
 
 __all__ = ["check_allreduce"]
@@ -202,57 +201,3 @@ def check_allreduce(schedule: CollectiveSchedule, size: int, count: int, segment
                 f"Incorrect allreduce algorithm: elements {at} must hold the same complete sum on all ranks, "
                 f"but end as {set(terms)}"
             )
-
-
-def check_reduce(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
-    """Verify a reduce algorithm: raise ScheduleError unless the sum on `root` includes each rank exactly once."""
-    values, edges = run_symbolically(schedule, size, count, segment)
-    _check_all_ranks_contributed(values[root], edges, size)
-
-
-def check_reduce_scatter(
-    schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
-) -> None:
-    """Verify a reduce-scatter algorithm: raise ScheduleError unless each rank gets the full sum of its chunk."""
-    bounds = bounds or chunk_bounds(count, size)
-    values, edges = run_symbolically(schedule, size, count, segment, bounds)
-    for rank in range(size):
-        a, b = edges.index(bounds[rank]), edges.index(bounds[rank + 1])
-        _check_all_ranks_contributed(values[rank][a:b], edges[a:], size)
-
-
-def check_broadcast(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
-    """Verify a broadcast algorithm: raise ScheduleError unless all ranks end with the root's vector."""
-    values, edges = run_symbolically(schedule, size, count, segment)
-    _check_chunks_match_source_ranks(values, edges, [(0, count, root)])
-
-
-def check_allgather(
-    schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
-) -> None:
-    """Verify an allgather algorithm: raise ScheduleError unless every rank receives every other rank's chunk."""
-    bounds = bounds or chunk_bounds(count, size)
-    values, edges = run_symbolically(schedule, size, count, segment, bounds)
-    _check_chunks_match_source_ranks(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
-
-
-def _check_all_ranks_contributed(symbolic_sums: Sequence[SymbolicSum], chunk_edges: Sequence[int], size: int) -> None:
-    for at, term in zip(pairwise(chunk_edges), symbolic_sums, strict=False):
-        if term.ranks != (1 << size) - 1:
-            raise ScheduleError(
-                f"Incorrect reduction algorithm: elements {at} "
-                f"need all {size} contributions; got the rank mask {term.ranks:b} (one bit per contributing rank)"
-            )
-
-
-def _check_chunks_match_source_ranks(
-    sums_by_rank: list[list[SymbolicSum]], chunk_edges: Sequence[int], source_ranges: Iterable[tuple[int, int, int]]
-) -> None:
-    for start, stop, owner in source_ranges:
-        for rank, terms in enumerate(sums_by_rank):
-            for term in terms[chunk_edges.index(start) : chunk_edges.index(stop)]:
-                if term != SymbolicSum(1 << owner, owner):
-                    raise ScheduleError(
-                        "The collective algorithm leaves wrong vector elements on "
-                        f"rank {rank}: [{start}, {stop}) should be rank {owner}'s data; got {term}"
-                    )

@@ -16,25 +16,23 @@ import numpy as np
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
-from sparkdl.comm import schedules
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
 from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute_schedule
+from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.barrier import dissemination_schedule
-from sparkdl.comm.schedules.base import RerootedSchedule
+from sparkdl.comm.schedules.base import CollectiveSchedule, RerootedSchedule
 from sparkdl.comm.schedules.bruck import choose_allgather
 from sparkdl.comm.schedules.chain import chain_broadcast, chain_reduce
-from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.schedules.ring import RingReduceScatter
-from sparkdl.comm.schedules.tree import tree_broadcast
-from sparkdl.comm.topology import RankPlacement
+from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
 from sparkdl.comm.transport.base import SendHandle, Transport, wait_for_all
 from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.errors import InvalidValueError
 
 Reduction = Literal["sum", "mean", "max"]
-AllreduceName = schedules.CollectiveSchedule | SharedMemoryAllreduce
+AllreduceName = CollectiveSchedule | SharedMemoryAllreduce
 
-ALLREDUCE_ALGORITHMS: dict[str, AllreduceName] = {**schedules.ALLREDUCE, "shared": SharedMemoryAllreduce()}
+ALLREDUCE_ALGORITHMS: dict[str, AllreduceName] = {**ALLREDUCE, "shared": SharedMemoryAllreduce()}
 """Allreduce algorithms by name, except those that depend on the host layout."""
 
 SEGMENT_BYTES = 1 << 19
@@ -91,124 +89,6 @@ def allreduce(
         np.divide(vec, t.size, out=vec)
 
 
-def star_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Allreduce in place by sending every vector to rank 0, which sends back the result.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "star", tag=tag)
-
-
-def tree_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Allreduce in place by a reduce and a broadcast along a binomial tree.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "tree", tag=tag)
-
-
-def recursive_doubling_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Allreduce in place by log2(size) pairwise exchanges of the whole vector.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "recursive_doubling", tag=tag)
-
-
-def ring_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Allreduce in place by a reduce-scatter and an allgather around a ring.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "ring", tag=tag)
-
-
-def segmented_ring_allreduce(
-    t: Transport, vec: Array, op: Reduction = "sum", segment_bytes: int = SEGMENT_BYTES, tag: int = 0
-) -> None:
-    """Run a ring allreduce in place, with smaller messages (segments) so that sending and receiving overlap.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        segment_bytes: Maximum message size of a pipelined algorithm.
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "segmented_ring", segment_bytes, tag)
-
-
-def chain_allreduce(
-    t: Transport, vec: Array, op: Reduction = "sum", segment_bytes: int = SEGMENT_BYTES, tag: int = 0
-) -> None:
-    """Allreduce in place by a pipelined reduce and broadcast along a chain of ranks.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        segment_bytes: Maximum message size of a pipelined algorithm.
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "chain", segment_bytes, tag)
-
-
-def rabenseifner_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Allreduce in place by recursive halving followed by recursive doubling.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "rabenseifner", tag=tag)
-
-
-def hierarchical_allreduce(
-    t: Transport, vec: Array, hosts: RankPlacement, op: Reduction = "sum", leaders: int | None = None, tag: int = 0
-) -> None:
-    """Allreduce in place, first within each host and then between hosts.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        hosts: The assignment of ranks to hosts.
-        op: "sum", "mean" or "max".
-        leaders: Ranks per host that communicate with other hosts. Defaults to the fewest ranks on any host.
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.max_leaders_per_host), tag=tag)
-
-
-def shared_memory_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
-    """Allreduce in place, through shared memory within each host and by messages between hosts.
-
-    Args:
-        t: This rank's transport.
-        vec: Contiguous vector (n,), overwritten with the result.
-        op: "sum", "mean" or "max".
-        tag: Message tag, which must match on all ranks.
-    """
-    allreduce(t, vec, op, "shared", tag=tag)
-
-
 def broadcast(t: Transport, vec: Array, root: int = 0, tag: int = 0) -> None:
     """Copy the root's vector to all ranks, in place.
 
@@ -240,7 +120,7 @@ def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: in
         CommError: If communication fails.
     """
     _check_vector(vec)
-    schedule = schedules.tree_reduce if vec.nbytes <= TREE_BYTES else chain_reduce
+    schedule = tree_reduce if vec.nbytes <= TREE_BYTES else chain_reduce
     _run_schedule(t, _change_root_rank(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
 
 
@@ -366,7 +246,7 @@ def barrier(t: Transport, tag: int = 0) -> None:
 
 def _run_schedule(
     t: Transport,
-    schedule: schedules.CollectiveSchedule,
+    schedule: CollectiveSchedule,
     vec: Array,
     op: Literal["sum", "max"],
     segment_bytes: int,
@@ -376,7 +256,7 @@ def _run_schedule(
     execute_schedule(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
 
 
-def _change_root_rank(t: Transport, schedule: schedules.CollectiveSchedule, root: int) -> schedules.CollectiveSchedule:
+def _change_root_rank(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
     if not 0 <= root < t.size:
         raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
     return RerootedSchedule(schedule, root) if root else schedule

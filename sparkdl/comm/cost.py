@@ -1,4 +1,4 @@
-"""Predict the duration of allreduce algorithms, with formulas and with a simulation to check them against.
+"""Predict the duration of allreduce algorithms with formulas.
 
 A message of n bytes occupies its sender and receiver for alpha + n * beta seconds, where alpha is the latency and beta
 the transfer time per byte. Reducing it takes the receiver another gamma seconds per byte (Hockney; Thakur, Rabenseifner
@@ -7,15 +7,12 @@ and Gropp 2005). A rank can send and receive at the same time. In the formulas, 
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from math import sqrt
 from typing import NamedTuple
 
 from sparkdl.comm.arena_allreduce import _choose_shared_buffer_bytes
-from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
 from sparkdl.comm.topology import RankPlacement
-from sparkdl.core.interfaces import ScheduleStep
 
 
 class LinkCost(NamedTuple):
@@ -156,72 +153,3 @@ def choose_best_segment_bytes(p: int, n: float, link: LinkCost, least: float = 4
 
 def _estimate_non_power_of_two_cost(num_ranks: int, nbytes: float, link: LinkCost) -> float:
     return 0.0 if num_ranks & (num_ranks - 1) == 0 else 2 * (link.alpha + nbytes * link.beta) + nbytes * link.gamma
-
-
-def simulate_schedule_seconds(
-    schedule: CollectiveSchedule,
-    size: int,
-    count: int,
-    segment: int,
-    itemsize: int,
-    link: Callable[[int, int], LinkCost],
-) -> float:
-    """Simulate a collective algorithm message by message and return its duration in seconds.
-
-    `link(a, b)` returns the latency and bandwidth between ranks a and b.
-    """
-    ranks = [_SimulatedRank(list_schedule_steps(schedule, rank, size, count, segment)) for rank in range(size)]
-    ready = deque(range(size))
-    while ready:
-        rank = ready.popleft()
-        peer = _deliver_next_message(ranks, rank, itemsize, link)
-        if peer is None:
-            continue
-        for moved in (rank, peer):
-            ranks[moved].advance()
-            # These ranks may now be able to receive.
-            ready.append(moved)
-            ready.extend(send.peer for send in ranks[moved].current_step.sends)
-    assert all(r.step == len(r.steps) for r in ranks), "the schedule blocks; see the checker"
-    return max(r.in_free for r in ranks)
-
-
-class _SimulatedRank:
-    """One simulated rank's progress through a collective algorithm, and when it can next send and receive."""
-
-    def __init__(self, steps: tuple[ScheduleStep, ...]) -> None:
-        self.steps = steps
-        self.step = self.sent = self.received = 0
-        self.out_free = self.in_free = 0.0
-
-    @property
-    def current_step(self) -> ScheduleStep:
-        return self.steps[self.step] if self.step < len(self.steps) else ScheduleStep()
-
-    def advance(self) -> None:
-        """Move to the collective's next step if all current messages are delivered."""
-        sends, recvs = self.current_step
-        if (sends or recvs) and (self.sent, self.received) == (len(sends), len(recvs)):
-            self.step += 1
-            self.sent = self.received = 0
-            self.out_free = self.in_free = max(self.out_free, self.in_free)
-
-
-def _deliver_next_message(
-    ranks: Sequence[_SimulatedRank], rank: int, itemsize: int, link: Callable[[int, int], LinkCost]
-) -> int | None:
-    """Deliver the next message to `rank` and return its sender, or None if no message is ready."""
-    own = ranks[rank]
-    if own.received == len(own.current_step.recvs):
-        return None
-    recv = own.current_step.recvs[own.received]
-    peer = ranks[recv.peer]
-    if peer.sent == len(peer.current_step.sends) or peer.current_step.sends[peer.sent].peer != rank:
-        return None
-    alpha, beta, gamma = link(recv.peer, rank)
-    nbytes = (recv.stop - recv.start) * itemsize
-    peer.out_free = max(own.in_free, peer.out_free) + alpha + nbytes * beta
-    own.in_free = peer.out_free + (0 if recv.how == "copy" else nbytes * gamma)
-    peer.sent += 1
-    own.received += 1
-    return recv.peer

@@ -299,26 +299,10 @@ def _as_writable(value: Any) -> Any:
     return np.asarray(_WritableView(value)) if isinstance(value, np.ndarray) and not value.flags.writeable else value
 
 
-def flat_view(array: Array) -> Array:
-    """Expose the memory of a strided array to a kernel that does its own index arithmetic.
-
-    Args:
-        array: An array without negative strides.
-
-    Returns:
-        A writable 1-D view from the array's first element to its last, including any gaps.
-    """
-    flags = array.flags
-    if (flags.c_contiguous or flags.f_contiguous) and flags.writeable:
-        return (array if flags.c_contiguous else array.T).reshape(-1)
-    span_bytes = sum((n - 1) * step for n, step in zip(array.shape, array.strides, strict=True))
-    return np.asarray(_WritableView(array, shape=(span_bytes // array.itemsize + 1,), strides=None))
-
-
 class _WritableView:
     """Expose an array's memory as writable through NumPy's array interface."""
 
-    def __init__(self, array: Array, **changes: Any) -> None:
+    def __init__(self, array: Array) -> None:
         address, _ = array.__array_interface__["data"]
         self.array = array
-        self.__array_interface__ = array.__array_interface__ | {"data": (address, False)} | changes
+        self.__array_interface__ = array.__array_interface__ | {"data": (address, False)}

@@ -8,8 +8,6 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Literal
 
 import numpy as np
@@ -58,18 +56,6 @@ class use_precision:
     def __exit__(self, *_: object) -> None:
         restore_mode(self._mode)
         _state.is_bfloat16 = self._before
-
-
-@contextmanager
-def use_amx(setting: str) -> Iterator[None]:
-    """Replace the value of SPARKDL_AMX inside a `with` block, for all threads."""
-    global _amx_setting
-    before = _amx_setting
-    _amx_setting = setting
-    try:
-        yield
-    finally:
-        _amx_setting = before
 
 
 def get_amx_mode() -> AmxMode:

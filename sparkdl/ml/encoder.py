@@ -153,7 +153,7 @@ def _load_image(value: Any) -> Any:
     """Return the file content or the pixels of an image in any of its forms, or None for a missing one."""
     try:
         content = load_image_value(value)
-        return spark_image_to_array(content, None) if isinstance(content, dict) else content
+        return spark_image_to_array(content) if isinstance(content, dict) else content
     except ValueError as e:
         raise DataError(f"The image {describe_image_value(value)} cannot be read: {e}.") from e
 

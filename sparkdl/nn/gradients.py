@@ -105,11 +105,6 @@ class Gradients(MutableMapping[str, Any]):
         return len(self.places)
 
 
-def create_lazily_zeroed_gradients(g: Mapping[str, Any]) -> Gradients:
-    """Wrap a nested dict of uninitialized gradient arrays, so that each array is zeroed on first use."""
-    return Gradients(g)
-
-
 def zero_untouched_gradients(g: Grads) -> None:
     """Zero, in place, the gradient arrays that are still uninitialized because the backward pass never wrote them."""
     if type(g) is not dict and isinstance(g, Gradients):  # the first test spares most layers a slow ABC check

@@ -425,16 +425,11 @@ def _run_traced(forward: Callable[..., Any], layer: Layer, p: Params, x: Any, ct
     return y.astype(dtype, copy=False) if dtype.kind == "f" else y, trace
 
 
-def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:
-    """Raise TypeError if a subclass lacks an abstract method or a required class attribute.
-
-    `constants` lists the names of the required attributes.
-    """
-    lacking = [f"{name} = ..." for name in constants if not hasattr(cls, name)]
+def check_interface_implemented(cls: type, base: type) -> None:
+    """Raise TypeError if a subclass lacks an abstract method."""
     if abstract := getattr(cls, "__abstractmethods__", ()):
         methods = {name: inspect.signature(getattr(base, name)) for name in vars(base) if name in abstract}
-        lacking += [f"def {name}({', '.join(signature.parameters)})" for name, signature in methods.items()]
-    if lacking:
+        lacking = [f"def {name}({', '.join(signature.parameters)})" for name, signature in methods.items()]
         raise InvalidTypeError(
             f"{cls.__name__} lacks {', '.join(lacking)}. See help(sparkdl.nn.{base.__name__}) for the interface."
         )

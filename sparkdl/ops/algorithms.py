@@ -5,8 +5,8 @@ All algorithms agree up to rounding: `im2row` and `fft` (general), `direct` and 
 
 The default, "rule", is a cost heuristic that depends only on the shapes, the CPU type and whether kernels are compiled,
 so runs are bitwise reproducible. "tuned" benchmarks the candidates once per shape and process, and is not reproducible.
-Choose per layer with `Conv2D(algorithm=...)`, or globally with SPARKDL_CONV or
-`use_conv_algorithm`. SPARKDL_CONV_STRICT=1 excludes the less accurate `winograd4` and `fft` from automatic selection.
+Choose per layer with `Conv2D(algorithm=...)`, or globally with SPARKDL_CONV. SPARKDL_CONV_STRICT=1 excludes the less
+accurate `winograd4` and `fft` from automatic selection.
 
 In bfloat16, `amx`, `im2row`, `unpadded` and wide `winograd2` layers round their operands. The others stay in float32,
 and are still chosen where they are cheaper.
@@ -19,8 +19,7 @@ import math
 import os
 import statistics
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -133,32 +132,6 @@ ALGORITHM_CHOICES = ("auto", "rule", "tuned", *ALGORITHMS)
 
 _preferred = os.environ.get("SPARKDL_CONV", "rule")
 _strict = os.environ.get("SPARKDL_CONV_STRICT", "0") == "1"
-
-
-@contextmanager
-def use_conv_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
-    """Set the default convolution algorithm inside a `with` block, for all threads.
-
-    Args:
-        algorithm: "rule" picks the algorithm with the lowest cost estimated from the shapes. "tuned" times the
-            candidates on this machine and picks the fastest. An algorithm's name, such as "im2row", selects that
-            algorithm, and layers that it does not support use "rule".
-        strict: Exclude the less accurate algorithms from automatic selection.
-
-    Raises:
-        ValueError: If the algorithm is unknown.
-    """
-    global _preferred, _strict
-    if algorithm not in ALGORITHM_CHOICES[1:]:
-        raise InvalidValueError(
-            f"Unknown convolution algorithm {algorithm!r}. {format_suggestion(algorithm, ALGORITHM_CHOICES[1:])}"
-        )
-    before = _preferred, _strict
-    _preferred, _strict = algorithm, strict
-    try:
-        yield
-    finally:
-        _preferred, _strict = before
 
 
 def choose_conv_algorithm(wish: str, problem: ConvProblem) -> ConvAlgorithm:

@@ -8,13 +8,6 @@ from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 
 
-def logsumexp(z: Array) -> Array:
-    """Compute y = log sum_k e^z_k. z (..., K) -> y (...)."""
-    top = z.max(axis=-1)
-    y: Array = top + np.log(np.exp(z - top[..., None]).sum(axis=-1))
-    return y
-
-
 @dispatch_to("sparkdl.ops.fast.softmax")
 def softmax(z: Array) -> Array:
     """Compute the softmax over the last axis of the logits z: y_k = e^z_k / sum_j e^z_j."""

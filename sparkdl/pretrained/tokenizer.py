@@ -107,11 +107,6 @@ class Tokenizer(SharedDefinition):
         return self.tokenize(texts).to_padded_matrix(self.max_length)
 
     @property
-    def vocabulary_size(self) -> int:
-        """Number of distinct tokens."""
-        return int(self._backend.get_vocab_size())
-
-    @property
     def _backend(self) -> Any:
         return _build_tokenizer(self.definition, self.max_length, self.truncation_side, self.split_special_tokens)
 

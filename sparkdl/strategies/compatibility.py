@@ -364,22 +364,6 @@ def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
     )
 
 
-def check_virtual_workers(strategy: Strategy, training: Training) -> None:
-    """Check that a strategy supports `virtual_workers` and the other training options.
-
-    `virtual_workers` splits each minibatch into a fixed number of parts, to make results independent of the worker
-    count.
-
-    Args:
-        strategy: The training strategy.
-        training: The training options.
-
-    Raises:
-        ConfigError: If the combination is not supported.
-    """
-    check_compatibility(strategy, training)
-
-
 def build_shard_placement_function(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
     """Build the function that assigns data shards to ranks.
 

@@ -194,10 +194,6 @@ class TrialSettings:
             return self.model.builder_arguments
         return {} if isinstance(self.model, Layer) else get_parameter_defaults(self.model)
 
-    def to_fit_settings(self) -> FitSettings:
-        """Return this trial's settings for `fit`, with validation after every epoch, since a trial may stop early."""
-        return self._substitute_module(None, self.data, self._collect_fit_settings(), None).settings
-
     def _substitute_module(
         self, data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None
     ) -> Adapted:

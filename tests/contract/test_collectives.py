@@ -18,17 +18,8 @@ from sparkdl.comm.collectives import (
     alltoallv,
     barrier,
     broadcast,
-    chain_allreduce,
-    hierarchical_allreduce,
-    rabenseifner_allreduce,
-    recursive_doubling_allreduce,
     reduce,
     reduce_scatter,
-    ring_allreduce,
-    segmented_ring_allreduce,
-    shared_memory_allreduce,
-    star_allreduce,
-    tree_allreduce,
 )
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
@@ -45,16 +36,6 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 SIZES = (1, 2, 3, 4, 5, 7, 8, *(pytest.param(size, marks=pytest.mark.long) for size in (6, 9, 16)))
 DTYPES = ("float64", "float32", "float16", "int64", "int32")
-NAMED = (
-    star_allreduce,
-    tree_allreduce,
-    recursive_doubling_allreduce,
-    ring_allreduce,
-    segmented_ring_allreduce,
-    chain_allreduce,
-    rabenseifner_allreduce,
-    shared_memory_allreduce,
-)
 
 by_size = pytest.mark.parametrize("size", SIZES)
 by_kind = pytest.mark.parametrize("kind", ["inproc", "tcp", "shm"])
@@ -153,14 +134,14 @@ def test_allreduce_over_all_transports(kind, size):
 
 @pytest.mark.long
 @by_kind
-@pytest.mark.parametrize("function", NAMED, ids=lambda f: f.__name__)
-def test_chunks_of_16_mib_do_not_deadlock(kind, function):
+@pytest.mark.parametrize("algorithm", ALLREDUCE_ALGORITHMS)
+def test_chunks_of_16_mib_do_not_deadlock(kind, algorithm):
     count = 2 * (16 << 20) // 4
 
     def work(t):
         vec = np.full(count, t.rank + 1, np.float32)
         vec[t.rank] += 10
-        function(t, vec)
+        allreduce(t, vec, algorithm=algorithm)
         assert vec[2] == vec[-1] == 3
         assert vec[0] == vec[1] == 13
         assert vec.sum(dtype=np.float64) == 3 * count + 20
@@ -169,11 +150,11 @@ def test_chunks_of_16_mib_do_not_deadlock(kind, function):
 
 
 @within("count", [0, 1, 3, 4, 5, 1025])
-@pytest.mark.parametrize("function", NAMED, ids=lambda f: f.__name__)
-def test_allreduce_sums_one_value_per_rank(count, function):
+@pytest.mark.parametrize("algorithm", ALLREDUCE_ALGORITHMS)
+def test_allreduce_sums_one_value_per_rank(count, algorithm):
     def work(t):
         vec = np.full(count, t.rank + 1.0)
-        function(t, vec)
+        allreduce(t, vec, algorithm=algorithm)
         assert vec.tolist() == [10.0] * count
 
     run_or_raise(4, work)
@@ -216,9 +197,9 @@ def test_hierarchical_allreduce_computes_the_mean(layout):
 
     def work(t):
         for count in (0, 1, size, 1000):
-            for leaders in {None, 1, hosts.max_leaders_per_host}:
+            for leaders in {1, hosts.max_leaders_per_host}:
                 vec = values(t.rank, size, count, "float32")
-                hierarchical_allreduce(t, vec, hosts, "mean", leaders)
+                allreduce(t, vec, "mean", HierarchicalSchedule(hosts, leaders))
                 np.testing.assert_array_equal(vec, expected("mean", size, count, "float32"))
             vec = values(t.rank, size, count, "int64")
             allreduce(t, vec, "max", HierarchicalSchedule(hosts, between=ALLREDUCE["ring"]))
@@ -327,7 +308,7 @@ def test_invalid_arguments_are_rejected():
     with pytest.raises(ValueError, match=r"contiguous one-dimensional .* strides \(16,\)"):
         broadcast(t, np.zeros(8)[::2])
     with pytest.raises(ValueError, match="works in place; got a read-only array"):
-        ring_allreduce(t, np.broadcast_to(np.float32(1), 1))
+        allreduce(t, np.broadcast_to(np.float32(1), 1))
     with pytest.raises(ValueError, match="array of numbers; got complex128"):
         reduce(t, np.zeros(3, complex))
     with pytest.raises(ValueError, match="mean needs a floating-point vector; got int32"):
@@ -371,7 +352,7 @@ def test_absent_rank_causes_a_timeout(kind):
     def work(t):
         try:
             if t.rank != 1:
-                ring_allreduce(t, np.zeros(100))
+                allreduce(t, np.zeros(100))
         finally:
             finished.wait()  # rank 1 stays connected until the others have given up
 
@@ -381,7 +362,7 @@ def test_absent_rank_causes_a_timeout(kind):
 
 @by_kind
 def test_different_lengths_are_an_error_on_all_ranks(kind):
-    results = run(3, lambda t: ring_allreduce(t, np.zeros(99 + (t.rank == 2))), kind)
+    results = run(3, lambda t: allreduce(t, np.zeros(99 + (t.rank == 2))), kind)
     assert all(isinstance(result, CommError) for result in results)
     assert any(isinstance(result, MessageMismatch) for result in results)
 

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import Transport, barrier, broadcast, rendezvous
-from sparkdl.comm.checker import check_allgather
 from sparkdl.comm.chooser import AllReducer
-from sparkdl.comm.collectives import allgatherv, alltoallv, shared_memory_allreduce
+from sparkdl.comm.collectives import allgatherv, alltoallv
 from sparkdl.comm.rendezvous import connect
 from sparkdl.comm.schedules.bruck import BruckAllgather
 from sparkdl.comm.transport.errors import PeerAborted, RendezvousError
 from sparkdl.distributed.context import gather_rank_state
 from tests.contract.rotation import in_rotation
+from tests.support.collectives import check_allgather, shared_memory_allreduce
 from tests.support.ranks import SECRET, nothing_kept, on_ranks, options_of, run, thread_allgather
 
 

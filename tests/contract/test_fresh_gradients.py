@@ -9,9 +9,9 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Layout, ParamSpec
 from sparkdl.nn.gradients import (
+    Gradients,
     add_gradient,
     add_product_to_gradient,
-    create_lazily_zeroed_gradients,
     get_accumulator,
     zero_untouched_gradients,
 )
@@ -30,7 +30,7 @@ def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None
     results = []
     for start in (0.0, np.nan):
         vec = np.full(layout.size, start)
-        g = create_lazily_zeroed_gradients(layout.view_by_layer(vec)) if np.isnan(start) else layout.view_by_layer(vec)
+        g = Gradients(layout.view_by_layer(vec)) if np.isnan(start) else layout.view_by_layer(vec)
         _, cache = case.layer.forward(layout.view_by_layer(params), x, Ctx(train=True, rng=np.random.default_rng(3)))
         case.layer.backward(layout.view_by_layer(params), cache, dy, g, Ctx(train=True))
         zero_untouched_gradients(g)
@@ -43,7 +43,7 @@ def test_accumulator_overwrites_first_then_adds() -> None:
     a, b = rng.standard_normal((3, 5)), rng.standard_normal((5, 2))
     layout = Layout({name: ParamSpec((1, 3, 2), nn.Zeros()) for name in ("twice", "product", "first", "never")})
     vec = np.full(layout.size, np.nan)
-    g = create_lazily_zeroed_gradients(layout.view_by_layer(vec))
+    g = Gradients(layout.view_by_layer(vec))
     for _ in range(2):
         add_gradient(get_accumulator(g, "twice"), (a @ b)[None])
         add_product_to_gradient(get_accumulator(g, "product"), a, b)

@@ -18,11 +18,11 @@ from sparkdl.comm.arena_allreduce import (
     is_small_vector,
 )
 from sparkdl.comm.chooser import AlgorithmChoice, AllReducer
-from sparkdl.comm.collectives import shared_memory_allreduce
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.arena import COPIED
 from sparkdl.comm.transport.errors import MessageMismatch, OperationTimeout, PeerLost
 from tests.contract.rotation import in_rotation
+from tests.support.collectives import shared_memory_allreduce
 from tests.support.ranks import group, held, nothing_kept, run
 
 DTYPES = ("float64", "float32", "float16", "int64", "int32", "int16", "int8", "uint8")

@@ -10,12 +10,13 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import gossip
-from sparkdl.comm.gossip.mixing import gossip_average, push_sum_average
+from sparkdl.comm.gossip.mixing import push_sum_average
 from sparkdl.comm.gossip.topologies import TOPOLOGIES as REGISTRY
-from sparkdl.comm.gossip.weights import check_ranks_agree_on_topology, check_topology, mixing_matrix, spectral_gap
+from sparkdl.comm.gossip.weights import check_topology, mixing_matrix
 from tests.catalogue import TOPOLOGIES, TopologyCase
 from tests.support.case_groups import within
 from tests.support.ranks import group, run
+from tests.support.topologies import check_ranks_agree_on_topology, gossip_average, spectral_gap
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

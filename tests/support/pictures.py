@@ -8,6 +8,8 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv
 
+from sparkdl.data.vision.views import ImageView
+
 
 def encode(pixels, form="PNG", mode=None, **options):
     from PIL import Image
@@ -60,3 +62,8 @@ def draw_squares(count, seed=0, size=(16, 20)):
 
 def to_files(pixels, masks):
     return pa.table({"x": list(map(encode, pixels)), "y": list(map(encode, masks))})
+
+
+def decode_image(file, channels, size=None, resize="none", *, legacy=False):
+    """Decode the bytes of an image file to uint8 pixels (H, W, C), as a fit does."""
+    return ImageView(size, channels, resize, legacy=legacy).render(file)[0]

@@ -16,13 +16,13 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import CommError, Transport, TransportOptions
-from sparkdl.comm.collectives import shared_memory_allreduce
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.comm.transport.auth import ConnectionId, RankCredentials, client_handshake, server_handshake
 from sparkdl.comm.transport.connector import Connector
 from sparkdl.comm.transport.errors import MessageMismatch, PeerAborted, PeerLost, RendezvousError
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN
 from sparkdl.comm.transport.wake_event import WakeEvent
+from tests.support.collectives import shared_memory_allreduce
 from tests.support.ranks import SECRET, Processes, SilentConnections
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="POSIX signals")

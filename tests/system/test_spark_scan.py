@@ -17,7 +17,7 @@ from sparkdl.data.io.files import BATCH_BYTES, read_parquet_batches
 from sparkdl.data.spark import parquet_scan as spark_scan
 from sparkdl.data.spark.columns import prepare_arrow_transfer
 from sparkdl.data.spark.materialize import write_shards
-from sparkdl.data.spark.parquet_scan import plan_pyarrow_parquet_read
+from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
 
 NAMES = ["text", "whole", "odd . name", "part"]
 SPEC = DataSpec(("whole", "text", "odd . name"), "part", columns={"whole": "category"}, valid_fraction=0.2)
@@ -44,6 +44,13 @@ def path(tmp_path_factory):
     return str(folder)
 
 
+def read_directly(df, names):
+    """Return a DataFrame of partition IDs, and the function that reads the rows of those partitions."""
+    scan = try_build_pyarrow_scan(df, names)
+    count = len(scan.partitions)
+    return df.sparkSession.range(0, count, 1, count), scan.read
+
+
 def partitions(given):
     """The rows of each partition, as a task gets them."""
     df, read = given
@@ -64,7 +71,7 @@ def test_tasks_read_what_spark_would_give_them(spark, path):
     spark.conf.set("spark.sql.files.maxPartitionBytes", "3000")
     try:
         df = spark.read.parquet(path)
-        ours, theirs = partitions(plan_pyarrow_parquet_read(df, NAMES)), partitions(prepare_arrow_transfer(df, NAMES))
+        ours, theirs = partitions(read_directly(df, NAMES)), partitions(prepare_arrow_transfer(df, NAMES))
     finally:
         spark.conf.unset("spark.sql.files.maxPartitionBytes")
     assert len(ours) > 3
@@ -91,11 +98,11 @@ def test_only_plain_scans_are_read_by_tasks(spark, path, tmp_path):
         "other format": spark.read.orc(str(tmp_path / "orc")),
         "rows in memory": spark.createDataFrame(df.toPandas()),
     }
-    assert [name for name, case in cases.items() if plan_pyarrow_parquet_read(case, case.columns) is not None] == []
-    assert plan_pyarrow_parquet_read(df, NAMES) is not None
+    assert [name for name, case in cases.items() if try_build_pyarrow_scan(case, case.columns) is not None] == []
+    assert try_build_pyarrow_scan(df, NAMES) is not None
     df.cache()
     try:
-        assert plan_pyarrow_parquet_read(df, NAMES) is None
+        assert try_build_pyarrow_scan(df, NAMES) is None
     finally:
         df.unpersist()
 
@@ -128,7 +135,7 @@ def test_tasks_read_array_columns_like_spark(spark, tmp_path, writer):
         finally:
             spark.conf.unset("spark.sql.parquet.writeLegacyFormat")
     df = spark.read.parquet(str(tmp_path / writer))
-    assert partitions(plan_pyarrow_parquet_read(df, df.columns)) == partitions(prepare_arrow_transfer(df, df.columns))
+    assert partitions(read_directly(df, df.columns)) == partitions(prepare_arrow_transfer(df, df.columns))
 
 
 MOMENTS = [datetime(1000, 3, 1, 1, 2, 3), datetime(1899, 5, 6), datetime(2024, 3, 31, 1, 30, 0, 123000), None]
@@ -178,7 +185,7 @@ def test_tasks_read_dates_and_times_like_spark(spark, tmp_path, stored):
 
     with configure(spark, LITERAL_TIMES | {"spark.sql.session.timeZone": "Europe/Berlin"}):
         df = write_times(spark, tmp_path, stored and modes | {"outputTimestampType": stored})
-        ours = describe(plan_pyarrow_parquet_read(df, df.columns))
+        ours = describe(read_directly(df, df.columns))
         assert len(ours) == 3
         assert ours == describe(prepare_arrow_transfer(df, df.columns))
 
@@ -188,13 +195,13 @@ def test_spark_reads_the_times_that_it_converts(spark, tmp_path):
         legacy = write_times(
             spark, tmp_path, {"datetimeRebaseModeInWrite": "legacy", "int96RebaseModeInWrite": "legacy"}
         )
-        assert plan_pyarrow_parquet_read(legacy, ["day"]) is None
+        assert try_build_pyarrow_scan(legacy, ["day"]) is None
         with_option = spark.read.option("datetimeRebaseMode", "LEGACY").parquet(str(tmp_path / "a"))
-        assert plan_pyarrow_parquet_read(with_option, ["day"]) is None
+        assert try_build_pyarrow_scan(with_option, ["day"]) is None
         df = spark.read.parquet(str(tmp_path / "a"))
-        assert plan_pyarrow_parquet_read(df, ["day"]) is not None
+        assert try_build_pyarrow_scan(df, ["day"]) is not None
         with configure(spark, {"spark.sql.parquet.datetimeRebaseModeInRead": "legacy"}):
-            assert plan_pyarrow_parquet_read(df, ["day"]) is None
+            assert try_build_pyarrow_scan(df, ["day"]) is None
 
 
 def test_run_length_encoded_arrays_are_read_in_bounded_batches(tmp_path):

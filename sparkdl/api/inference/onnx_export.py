@@ -43,11 +43,6 @@ FORMAT_VERSION = 1  # of the sidecar
 ELEMENT_TYPES = {"float32": FLOAT, "int64": INT64, "float64": DOUBLE}
 
 
-def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
-    """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
-    return export_with_sidecar(model, params, data, input_dtype)[0]
-
-
 def export_with_sidecar(model: Model, params: Array, data: DataInfo, input_dtype: str) -> tuple[Any, dict[str, Any]]:
     """Build the `onnx.ModelProto` and the sidecar for `TrainedModel.save_onnx`."""
     sidecar = describe_inputs(data, input_dtype)

@@ -81,7 +81,7 @@ def _describe_inputs(scorer: Scorer, name: str, x: Array, values: pa.Array) -> l
     info = scorer.data
     if isinstance(info.scoring_spec.columns.get(name), Image):  # x may hold only embeddings
         sources = map(load_image_value, values.to_pylist())
-        images = [spark_image_to_array(each, None) if isinstance(each, dict) else each for each in sources]
+        images = [spark_image_to_array(each) if isinstance(each, dict) else each for each in sources]
         return _encode_thumbnails(info.encoders[name].processor(images))  # type: ignore[arg-type]
     if x.ndim == 4:
         return _encode_thumbnails(_move_channels_last(scorer, x))

@@ -129,11 +129,6 @@ class FitSettings:
         return self._apply_defaults(self._user_specified_components)
 
     @property
-    def should_detect_text_columns(self) -> bool:
-        """Whether to detect text and sparse vector columns automatically. True for "tabular" and "mlp"."""
-        return choose_recipe(self.net).detects_text
-
-    @property
     def _user_specified_components(self) -> FitComponents:
         sections = self.loss, self.optimizer, self.schedule
         loss, optimizer, schedule = (cast(Any, None if isinstance(v, Mapping) else v) for v in sections)
@@ -145,19 +140,6 @@ class FitSettings:
         overrides = self._optimizer_and_schedule_overrides if self.hyperparameter_preset else {}
         sections = self.resolved_components._asdict() | overrides
         return {section: value for section, value in sections.items() if section != "callbacks"}
-
-    def adapt_data_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
-        """Return a copy of a `DataSpec` with the task's settings, the training dtype and the network's defaults.
-
-        Args:
-            spec: The user's specification.
-            has_validation_set: Whether there is a separate validation set.
-
-        Raises:
-            ConfigError: If the task needs a label column and none is named, or the reverse.
-        """
-        recipe = choose_recipe(self.net, find_named_task(spec))
-        return recipe.prepare_spec(spec, self.resolved_components, has_validation_set)
 
     def build_fit_spec(
         self, info: DataInfo, workers: int, saved_network_config: Settings | None = None, *, is_warm_start: bool = False

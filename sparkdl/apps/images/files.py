@@ -174,7 +174,7 @@ def _read_files(rows: Rows, column: int, read: Callable[[Any], T | None]) -> Ite
 
 def _measure_image(content: Any, declared: Shape | None) -> Shape | None:
     if isinstance(content, dict):
-        return tuple(spark_image_to_array(content, None).shape)
+        return tuple(spark_image_to_array(content).shape)
     if not IMAGE_SIGNATURE.match(content) or len(content) == math.prod(declared or ()):  # raw pixels
         return None
     image, size = open_reduced_image(content, None, lambda size: 1 / max(size), False, ANY_RANGE)

@@ -57,18 +57,6 @@ def list_frozen_encoder_param_globs(net: Layer, in_shape: Shape) -> list[str]:
     return patterns
 
 
-def copy_pretrained_encoder_weights(
-    model: Model, params: Array, encoders: Sequence[Encoder], *, prefixes: Sequence[str] | None = None
-) -> None:
-    """Copy pretrained encoder weights into the flat parameter vector, in place. The model must not be frozen yet.
-
-    `prefixes` begin the names of each encoder's parameters. They default to the network's encoders in forward order.
-    """
-    views = model.layout.view_by_name(params)
-    for name, value in name_encoder_weights(model, encoders, prefixes).items():
-        views[name][...] = value
-
-
 def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Sequence[str] | None) -> dict[str, Array]:
     """Return the encoders' weights by the model's parameter names. Raise ConfigError if the architectures differ."""
     prefixes = prefixes or list(find_encoders(model.net, model.in_shape))

@@ -8,35 +8,14 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from sparkdl._typing import Array, Segment
-from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.exchange import CompressionTraffic, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.gossip.base import Topology
-from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.weights import mixing_weights
 from sparkdl.comm.transport.base import Transport, wait_for_all
 from sparkdl.comm.transport.metered import MeteredTransport
-from sparkdl.core.gossip import find_peers
 from sparkdl.errors import InvalidValueError
-
-
-def gossip_average(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -> None:
-    """Average a vector with the neighbors' vectors in place, using Metropolis weights.
-
-    The mean over all ranks is preserved (D-PSGD; Lian et al. 2017, arXiv:1705.09056).
-
-    Args:
-        t: This rank's transport.
-        topology: The communication graph. Its weights must be doubly stochastic (see `check_topology`).
-        vec: Contiguous vector (n,), overwritten with the result.
-        step: The gossip step, which selects the graph.
-        tag: Message tag, which must match on all ranks.
-
-    Raises:
-        CommError: If communication fails.
-    """
-    Mixer([vec], tag=tag).mix(t, find_peers(topology, step, t.rank, t.size))
 
 
 def push_sum_average(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:
@@ -141,22 +120,6 @@ def compressed_gossip_average(
     change *= rate
     vec += change
     return CompressionTraffic(meter.sent_bytes, len(targets) * vec.nbytes)
-
-
-def consensus_distance(t: Transport, vec: Array, tag: int = 0) -> float:
-    """Measure how far the ranks' vectors have drifted apart. Costs one allreduce of the vector.
-
-    Args:
-        t: This rank's transport.
-        vec: This rank's vector (n,).
-        tag: Message tag, which must match on all ranks.
-
-    Returns:
-        The root mean square, over ranks, of the Euclidean distance to the mean vector.
-    """
-    mean = vec.astype(np.float64)
-    allreduce(t, mean, "mean", tag=tag)
-    return measure_distance_from_mean(vec, mean, lambda square: allreduce(t, square, "mean", "tree", tag=tag))
 
 
 def measure_distance_from_mean(vec: Array, mean: Array, average: Callable[[Array], object]) -> float:

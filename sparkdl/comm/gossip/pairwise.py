@@ -9,14 +9,11 @@ passive rank the exact negative, so concurrent training updates are not lost.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.transport.base import Transport
 from sparkdl.core.gossip import Peers, compute_mixing_weight
 from sparkdl.fields import NATURAL, check_fields
@@ -75,35 +72,6 @@ class BipartitePairing:
         return peers[int(np.random.default_rng((self.seed, step, rank)).integers(len(peers)))] if peers else None
 
 
-def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> None:
-    """Ask a peer for its vector and average it with this rank's vector, in place.
-
-    Args:
-        t: This rank's transport.
-        peer: The rank to contact, which must call `serve_averaging_request`.
-        vec: Contiguous vector (n,), overwritten with the result.
-        lock: Guards `vec` against other threads.
-        tag: Message tag, which must match on all ranks.
-    """
-    start_exchange(t, peer, Mixer([vec], lock, tag=tag).mix, tag)
-
-
-def serve_averaging_request(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
-    """Wait for one request from a peer, and average its vector with this rank's vector, in place.
-
-    Args:
-        t: This rank's transport.
-        peer: The rank that calls `request_average`.
-        vec: Contiguous vector (n,), overwritten with the result.
-        lock: Guards `vec` against other threads.
-        tag: Message tag, which must match on all ranks.
-
-    Returns:
-        True after an exchange, or False if the peer has finished.
-    """
-    return answer_exchange(t, peer, Mixer([vec], lock, tag=tag).mix, tag)
-
-
 def start_exchange(t: Transport, peer: int, mix: Callable[[Transport, Peers], None], tag: int = 0) -> None:
     """Ask a passive rank for an exchange, and take part in the exchange with `mix`."""
     t.isend(peer, tag, np.array([REQUEST])).wait()
@@ -127,7 +95,7 @@ def notify_averaging_done(t: Transport, peer: int, tag: int = 0) -> None:
 
     Args:
         t: This rank's transport.
-        peer: The rank that answers this rank's requests with `serve_averaging_request`.
+        peer: The rank that answers this rank's requests with `answer_exchange`.
         tag: Message tag, which must match on all ranks.
     """
     t.isend(peer, tag, np.array([DONE])).wait()

@@ -8,9 +8,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.gossip.base import Topology
-from sparkdl.comm.transport.base import Transport
 from sparkdl.core.gossip import find_peers
 from sparkdl.errors import InvalidValueError
 
@@ -74,19 +72,6 @@ def mixing_matrix(topology: Topology, size: int, step: int = 0, rule: WeightRule
     return matrix
 
 
-def spectral_gap(matrix: Array) -> float:
-    """Compute the spectral gap of a mixing matrix. A larger gap means faster consensus.
-
-    Args:
-        matrix: A mixing matrix, or the product of several steps' matrices for a time-varying graph.
-
-    Returns:
-        1 minus the second largest absolute eigenvalue, or 1 for a single rank.
-    """
-    moduli = np.sort(np.abs(np.linalg.eigvals(matrix)))
-    return float(1 - moduli[-2]) if moduli.size > 1 else 1.0
-
-
 def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), rule: WeightRule = "metropolis") -> None:
     """Check that a topology's sends and receives match and that its weights preserve the mean.
 
@@ -131,25 +116,3 @@ def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), r
                 )
         if (matrix < -1e-15).any():
             raise InvalidValueError(f"{where}, {rule} weights: the mixing matrix must not have negative entries")
-
-
-def check_ranks_agree_on_topology(t: Transport, topology: Topology, step: int, tag: int = 0) -> None:
-    """Check that all ranks use the same graph, so that a mismatch does not cause a timeout later.
-
-    Args:
-        t: This rank's transport. All ranks must call this function together.
-        topology: This rank's communication graph.
-        step: The gossip step, which selects the graph.
-        tag: Message tag, which must match on all ranks.
-
-    Raises:
-        ValueError: If the ranks that will send to this rank differ from those that it expects.
-    """
-    local = topology(step, t.rank, t.size)
-    all_targets = allgatherv(t, np.array(local.targets, np.int64), tag)
-    senders = {rank for rank, targets in enumerate(all_targets) if t.rank in targets}
-    if senders != {*local.sources}:
-        raise InvalidValueError(
-            f"rank {t.rank}, step {step}: {topology} expects messages from {sorted(local.sources)}, but "
-            f"the senders are {sorted(senders)}. All ranks must have the same topology and seed."
-        )

@@ -60,7 +60,7 @@ def read_images(
 
     def read(row: int) -> tuple[Array, bytes, Size, int]:
         content = load_image_value(values[row].as_py()) or b""
-        source = content if isinstance(content, bytes) else spark_image_to_array(content, None)
+        source = content if isinstance(content, bytes) else spark_image_to_array(content)
         pixels, size = view.render(source)
         if finds_unscaled or field.pixel_range:
             check_pixel_range(source, field.pixel_range, field.name, row, problems)

@@ -309,13 +309,8 @@ def persist_shard_locations(written: DataFrame, *, shards: int = 1) -> ShardLoca
     return ShardLocationRdd(written)
 
 
-def shard_handle_to_arrow(handle: ShardHandle) -> pa.RecordBatch:
-    """Serialize a shard's file locations and statistics as rows of HANDLES."""
-    return pa.Table.from_batches(iter_handle_rows(handle)).combine_chunks().to_batches()[0]
-
-
 def iter_handle_rows(handle: ShardHandle) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of `shard_handle_to_arrow` as one batch each."""
+    """Serialize a shard's file locations and statistics as rows of HANDLES, one per batch."""
     locations = json.dumps(handle[:3])
     for piece in split_into_pieces(handle.stats):
         yield pa.record_batch({"handle": [locations], "stats": [piece], "size": [len(handle.stats)]})
@@ -323,7 +318,7 @@ def iter_handle_rows(handle: ShardHandle) -> Iterator[pa.RecordBatch]:
 
 
 def shard_handles_from_arrow(batches: Any) -> Iterator[ShardHandle]:
-    """Yield each shard's file locations and statistics from Arrow batches that `shard_handle_to_arrow` created."""
+    """Yield each shard's file locations and statistics from Arrow batches that `iter_handle_rows` created."""
     rows = (zip(*(column.to_pylist() for column in batch.columns), strict=True) for batch in batches)
     return _shard_handles_from_rows(itertools.chain.from_iterable(rows))
 

@@ -20,12 +20,12 @@ from urllib.parse import unquote, urlsplit
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import find_row_group_midpoint, read_parquet_batches
-from sparkdl.data.spark.columns import TableReader, quote_name, to_arrow_field
+from sparkdl.data.spark.columns import quote_name, to_arrow_field
 from sparkdl.data.stats.invalid_rows import PARTITION_ROWS, POSITION
 from sparkdl.errors import SparkdlError, reraise_as
 from sparkdl.spark.errors import SPARK_ERRORS
@@ -61,10 +61,6 @@ class PyArrowParquetScan:
 
     partitions: Sequence[Sequence[Extent]]
     schema: pa.Schema
-
-    def build_partition_ids_and_reader(self, spark: SparkSession) -> tuple[DataFrame, TableReader]:
-        """Return a DataFrame of partition IDs, and the function that reads the rows of those partitions."""
-        return spark.range(0, len(self.partitions), 1, len(self.partitions)), self.read
 
     def read(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Read the rows of the Spark partitions whose IDs are in the first column of `batches`."""
@@ -138,16 +134,6 @@ def count_rows_per_partition(scan: PyArrowParquetScan) -> list[int]:
 def is_direct_read_error(error: BaseException) -> bool:
     """Return whether a Spark job failed with `DirectReadError`. Spark passes on only the traceback text."""
     return f"{DirectReadError.__module__}.{DirectReadError.__name__}" in str(error)
-
-
-def plan_pyarrow_parquet_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
-    """Prepare Python tasks to read a DataFrame's Parquet files directly, without the JVM.
-
-    Return a DataFrame of Spark partition IDs and a function that reads the rows of those partitions. Return None if
-    Spark's own reader is required.
-    """
-    scan = try_build_pyarrow_scan(df, names)
-    return None if scan is None else scan.build_partition_ids_and_reader(df.sparkSession)
 
 
 def try_build_pyarrow_scan(df: DataFrame, names: Sequence[str]) -> PyArrowParquetScan | None:

@@ -15,7 +15,6 @@ from sparkdl.config.retraining import LakeConfig, PartitionType
 from sparkdl.credentials import redact
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.tables import scan_files, to_spark_schema
-from sparkdl.data.tables.options import to_text_options
 from sparkdl.data.tables.scans import LakeFile, Scannable, reraise_as_data_error, sum_file_row_counts
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
@@ -144,8 +143,3 @@ def format_partition_value(value: object, partition_type: PartitionType) -> str 
         utc = value.astimezone(timezone.utc).replace(tzinfo=None) if value.tzinfo else value
         return str(utc.date() if partition_type == "date" else utc)
     return None if value is None else str(value)
-
-
-def stringify_options(lake: LakeConfig) -> dict[str, str]:
-    """Convert `lake.options` to the strings that deltalake and pyiceberg expect."""
-    return to_text_options(lake.options)

@@ -249,15 +249,6 @@ class ReferenceStatistics:
         return cls(columns, data["partitions"], data["drift"], **optional)
 
 
-def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool = False) -> ColumnNamesByType:
-    """Sort the features and the label into numeric, categorical and other columns for profiling.
-
-    `target` is "classes" for classification or "values" for regression. A text label with values holds numbers, unless
-    `has_tags` is set.
-    """
-    return classify_columns(df, spec, target, has_tags=has_tags)[0]
-
-
 def classify_columns(
     df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool
 ) -> tuple[ColumnNamesByType, dict[str, Content]]:

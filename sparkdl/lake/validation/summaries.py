@@ -73,7 +73,7 @@ def _measure_image(value: Any) -> tuple[float, ...]:
     with suppress(TypeError, ValueError, KeyError):
         content = load_image_value(value)
         if isinstance(content, Mapping):
-            pixels = spark_image_to_array(content, None)
+            pixels = spark_image_to_array(content)
             size: tuple[float, ...] = pixels.shape[:2]
         elif IMAGE_SIGNATURE.match(content):
             image, size = open_reduced_image(bytes(content), 3, lambda size: min(SIDE / min(size), 1), legacy=False)

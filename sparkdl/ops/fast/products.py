@@ -48,7 +48,6 @@ _multiply_two_vectors = build_row_loop_intrinsic((8, TILE_ROWS, 4, 2, 1), 2, who
 _multiply_masked = build_row_loop_intrinsic((8, TILE_ROWS, 4, 2, 1) if AVX512 else (4, 2, 1), 1)
 _multiply_half = build_row_loop_intrinsic((8, 4, 1), 1, whole=True, nbytes=BYTES // 2)  # where masks are slow
 _multiply_tall = build_row_loop_intrinsic((16,), 1, whole=True)  # AVX-512 only
-_multiply_lanewise = build_row_loop_intrinsic((4, 3, 2, 1), 1, lanewise=True)
 
 
 @inline
@@ -139,14 +138,3 @@ def products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, 
     for f in range(0, width, count_lanes(a[0])):
         right, out, addend = (b[0], b[1] + f, b[2], b[3]), (c[0], c[1] + f, c[2]), (d[0], d[1] + f, d[2])
         _multiply_masked(a, right, out, addend, size, count, width - f)
-
-
-@inline
-def lanewise_products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, width: int) -> None:
-    """Compute c[t, f] = sum_k a[t, k, f] b[k, f] + d[t, f], the per-channel sums of a depthwise convolution.
-
-    c has the shape (count, width). `build_tile_intrinsic` describes the operands.
-    """
-    for f in range(0, width, count_lanes(a[0])):
-        right, out, addend = (b[0], b[1] + f, b[2], b[3]), (c[0], c[1] + f, c[2]), (d[0], d[1] + f, d[2])
-        _multiply_lanewise((a[0], a[1] + f, a[2], a[3], a[4]), right, out, addend, size, count, width - f)

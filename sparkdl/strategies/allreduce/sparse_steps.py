@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.collectives import allgatherv, recursive_doubling_allreduce
+from sparkdl.comm.collectives import allgatherv, allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps, gather_rank_state, split_rank_state
 from sparkdl.optim.blocks import norm
 from sparkdl.strategies.allreduce._replicas import AllReduceSteps
@@ -126,7 +126,7 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
     def _count_active_ranks(self, is_active: int) -> int:
         """Count the ranks that still have validation rows."""
         count = np.array([is_active])
-        recursive_doubling_allreduce(self.context.comm, count)
+        allreduce(self.context.comm, count, algorithm="recursive_doubling")
         return int(count[0])
 
     def _compute_global_norm(self, gradient: Array) -> float:
@@ -135,7 +135,7 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
         parts = [held.gather_row_values(gradient, np.arange(len(held.rows)))]
         parts += [held.copy_dense_entries(gradient)] if self.context.comm.rank == 0 else []
         squares = np.array([math.fsum(norm(part) ** 2 for part in parts)])
-        recursive_doubling_allreduce(self.context.comm, squares)
+        allreduce(self.context.comm, squares, algorithm="recursive_doubling")
         return math.sqrt(squares[0])
 
 

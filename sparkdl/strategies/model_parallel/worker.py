@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.collectives import recursive_doubling_allreduce
+from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
@@ -75,7 +75,7 @@ class ModelParallelTrainer(WorkerSteps):
         stopping = context.stop_request is not None
         scalars = [update.loss, update.weight, update.rows, stopping, reduction.has_nonfinite_gradient]
         totals = np.array(scalars, np.float64)
-        recursive_doubling_allreduce(self._sync_group, totals)
+        allreduce(self._sync_group, totals, algorithm="recursive_doubling")
         self._busy[passes.place.stage] += busy_s, time.perf_counter() - started
         sums.set_totals(*totals[:3].tolist())
         mean = reduction.sum_over_ranks(context.run.step, bool(totals[4]))
@@ -125,5 +125,5 @@ class ModelParallelTrainer(WorkerSteps):
     def _compute_global_gradient_norm(self, grad: Array) -> float:
         """Compute the global gradient norm from this rank's partition."""
         squares = np.array([self._reduction.compute_local_squared_norm(grad)])
-        recursive_doubling_allreduce(self._sync_group, squares)
+        allreduce(self._sync_group, squares, algorithm="recursive_doubling")
         return float(np.sqrt(squares[0]))

@@ -155,21 +155,6 @@ def read_pretrained_encoders(files: Files, folder: str, model_json: Mapping[str,
     return from_safetensors(data)
 
 
-def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None:
-    """Read saved weights into a flat parameter vector, in place.
-
-    Args:
-        files: File system that holds the weights.
-        path: Model folder, or safetensors, .pt or .pth file.
-        layout: Names and shapes of the model's parameters.
-        params: Vector (layout.size,) to fill.
-
-    Raises:
-        ModelFormatError: If the weights cannot be read or belong to a different network.
-    """
-    read_weights(files, path).copy_into_params(layout, params)
-
-
 def copy_tensors_into(
     params: Array,
     path: str,

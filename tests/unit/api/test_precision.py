@@ -11,10 +11,10 @@ from sparkdl import nn, optim
 from sparkdl.api.training import execution
 from sparkdl.api.training import precision as choice
 from sparkdl.compiled import kernel_status, use_compiled_kernels
-from sparkdl.compiled.precision import use_amx
 from sparkdl.errors import ConfigError
 from sparkdl.ops.matmul import matmul
 from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
+from tests.support.amx import use_amx
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

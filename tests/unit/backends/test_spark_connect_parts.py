@@ -19,7 +19,7 @@ from sparkdl.backends.spark.connect.values import (
     unpickle_from_arrow_batches,
 )
 from sparkdl.data import ShardHandle
-from sparkdl.data.spark.handles import NOWHERE, shard_handle_to_arrow
+from sparkdl.data.spark.handles import NOWHERE, iter_handle_rows
 
 
 @pytest.mark.parametrize("row_bytes", [7, 4 << 20])
@@ -40,7 +40,7 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
         row
         for part in range(9)
         for row in _compute_shard_results(
-            lambda handle: f"{handle.part} ", fan_in, iter([shard_handle_to_arrow(NOWHERE._replace(part=part))])
+            lambda handle: f"{handle.part} ", fan_in, iter_handle_rows(NOWHERE._replace(part=part))
         )
     ]
     while len(rows) > fan_in:

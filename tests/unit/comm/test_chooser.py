@@ -22,10 +22,11 @@ from sparkdl.comm.chooser import (
     sort_algorithms_by_cost,
 )
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES
-from sparkdl.comm.cost import COSTS, LinkCost, simulate_schedule_seconds
+from sparkdl.comm.cost import COSTS, LinkCost
 from sparkdl.comm.measure import TIMED_BYTES, measure_latency_and_bandwidth
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.topology import RankPlacement
+from tests.support.collectives import simulate_schedule_seconds
 from tests.support.ranks import group
 from tests.support.ranks import run as on_threads
 

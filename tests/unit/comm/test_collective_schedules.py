@@ -8,15 +8,7 @@ from itertools import pairwise, product
 
 import pytest
 
-from sparkdl.comm.checker import (
-    ScheduleError,
-    check_allgather,
-    check_allreduce,
-    check_broadcast,
-    check_reduce,
-    check_reduce_scatter,
-    run_symbolically,
-)
+from sparkdl.comm.checker import ScheduleError, check_allreduce, run_symbolically
 from sparkdl.comm.executor import MAX_IN_FLIGHT, OpCode, compile_schedule
 from sparkdl.comm.schedules import ALLREDUCE, Recv, ScheduleStep, Send, tree_reduce
 from sparkdl.comm.schedules.barrier import dissemination_schedule
@@ -29,6 +21,7 @@ from sparkdl.comm.schedules.tree import tree_broadcast
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.core.ring_allreduce import chunk_bounds, ring_schedule
 from tests.support.case_groups import within
+from tests.support.collectives import check_allgather, check_broadcast, check_reduce, check_reduce_scatter
 
 by_name = pytest.mark.parametrize("name", ALLREDUCE)
 # All small sizes, then the neighbors of powers of two and some sizes between them.

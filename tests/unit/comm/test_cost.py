@@ -14,11 +14,11 @@ from sparkdl.comm.cost import (
     hierarchical_allreduce_cost,
     rabenseifner_cost,
     shared_memory_allreduce_cost,
-    simulate_schedule_seconds,
 )
 from sparkdl.comm.schedules import ALLREDUCE, Recv, ScheduleStep, Send
 from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.topology import RankPlacement
+from tests.support.collectives import simulate_schedule_seconds
 
 ETHERNET = LinkCost(alpha=30e-6, beta=4e-10, gamma=1e-10)
 SIZES = [*range(1, 10), 13, 15, 16, 17, 23, 32, 33]

@@ -13,28 +13,12 @@ from sparkdl.comm import compress, gossip, in_process_group
 from sparkdl.comm.gossip import Topology
 from sparkdl.comm.gossip.base import Neighbours
 from sparkdl.comm.gossip.exchange import Mixer
-from sparkdl.comm.gossip.mixing import (
-    compressed_gossip_average,
-    consensus_distance,
-    gossip_average,
-    init_compressed_gossip_state,
-    push_sum_average,
-)
-from sparkdl.comm.gossip.pairwise import (
-    BipartitePairing,
-    notify_averaging_done,
-    request_average,
-    serve_averaging_request,
-)
-from sparkdl.comm.gossip.weights import (
-    check_ranks_agree_on_topology,
-    check_topology,
-    mixing_matrix,
-    mixing_weights,
-    spectral_gap,
-)
+from sparkdl.comm.gossip.mixing import compressed_gossip_average, init_compressed_gossip_state, push_sum_average
+from sparkdl.comm.gossip.pairwise import BipartitePairing, answer_exchange, notify_averaging_done, start_exchange
+from sparkdl.comm.gossip.weights import check_topology, mixing_matrix, mixing_weights
 from sparkdl.core.gossip import find_peers
 from tests.support.ranks import group, on_ranks, run
+from tests.support.topologies import check_ranks_agree_on_topology, gossip_average, spectral_gap
 
 
 def test_neighbors_are_sorted_by_distance():
@@ -178,16 +162,6 @@ def test_invalid_arguments_are_rejected():
         gossip.RandomPairs(-1)
 
 
-@pytest.mark.parametrize("size", [1, 4])
-def test_consensus_distance_is_the_rms_distance_to_the_mean(size):
-    start = np.random.default_rng(0).standard_normal((size, 30)).astype(np.float32)
-    with group("inproc", size) as transports:
-        result = run(transports, lambda t: consensus_distance(t, start[t.rank]))
-    wide = start.astype(np.float64)
-    expected = np.sqrt(np.mean(np.sum((wide - wide.mean(axis=0)) ** 2, axis=1)))
-    assert result == pytest.approx([expected] * size, rel=1e-12)
-
-
 @pytest.mark.long
 def test_network_transports_match_in_process_transport():
     """The vectors exceed the transports' buffers."""
@@ -295,7 +269,7 @@ def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
                     vecs[rank] += 0.25  # exact, so that the sum stays comparable
             if roles.initiates_exchanges(rank):
                 peer = roles.draw_partner(step, rank, size)
-                request_average(edges[rank, peer][0], 1, vecs[rank], locks[rank])
+                start_exchange(edges[rank, peer][0], 1, Mixer([vecs[rank]], locks[rank]).mix)
         if roles.initiates_exchanges(rank):
             for peer in roles.peers(rank, size):
                 notify_averaging_done(edges[rank, peer][0], 1)
@@ -304,7 +278,7 @@ def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
                 thread.join()
 
     def serve(t, rank):
-        while serve_averaging_request(t, 0, vecs[rank], locks[rank]):
+        while answer_exchange(t, 0, Mixer([vecs[rank]], locks[rank]).mix):
             pass
 
     on_ranks(size, work)

@@ -16,7 +16,7 @@ from sparkdl import nn
 from sparkdl.compiled import precision, use_compiled_kernels
 from sparkdl.compiled.blas import share_products
 from sparkdl.compiled.fingerprint import list_portable_settings
-from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
+from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_precision
 from sparkdl.ops import amx_conv
 from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention, attention_grad
@@ -25,6 +25,7 @@ from sparkdl.ops.fast import amx_conv as conv_kernels
 from sparkdl.ops.fast.matmul import get_matmul_workspace
 from sparkdl.ops.matmul import matmul
 from sparkdl.ops.window import Window
+from tests.support.amx import use_amx
 from tests.support.case_groups import within
 
 # The results of `multiply_seeded_operands` on an Intel Xeon with AMX.

@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.compiled import use_compiled_kernels
-from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
+from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_precision
 from sparkdl.ops import recurrent
 from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention
@@ -20,6 +20,7 @@ from sparkdl.ops.fast import recurrent as recurrent_kernels
 from sparkdl.ops.matmul import add_matmul, matmul, measure_bfloat16_speedup
 from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.ops.window import Window
+from tests.support.amx import use_amx
 from tests.support.case_groups import within
 
 SAME = Window((3, 3), pads=((1, 1), (1, 1)))

@@ -6,6 +6,7 @@ import functools
 import math
 from collections.abc import Iterator
 from typing import NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -20,7 +21,6 @@ from sparkdl.ops.algorithms import (
     choose_by_heuristic,
     choose_conv_algorithm,
     find_fastest_algorithm,
-    use_conv_algorithm,
 )
 from sparkdl.ops.window import Window
 from tests.support.case_groups import within
@@ -188,7 +188,7 @@ def test_heuristic_selects_the_expected_algorithm(case: Case, name: str, strict_
 
 def test_strict_mode_excludes_less_accurate_algorithms() -> None:
     shape = ConvProblem((64, 32, 32, 64), 64, PADDED, 1, "<f4")
-    with use_compiled_kernels(True), use_conv_algorithm(strict=True):
+    with use_compiled_kernels(True), mock.patch.object(algorithms, "_strict", True):
         assert choose_conv_algorithm("auto", shape) is ALGORITHMS["winograd2"]
         assert choose_conv_algorithm("winograd4", shape) is ALGORITHMS["winograd4"]  # asked for by name
     assert choose_conv_algorithm("auto", shape) is ALGORITHMS["winograd4"]
@@ -196,16 +196,16 @@ def test_strict_mode_excludes_less_accurate_algorithms() -> None:
 
 def test_inapplicable_default_falls_back_to_the_heuristic() -> None:
     strided = ConvProblem((2, 8, 8, 4), 4, Window((3, 3), (2, 2)), 1, "<f4")
-    with use_conv_algorithm("winograd4"):
+    with mock.patch.object(algorithms, "_preferred", "winograd4"):
         assert choose_conv_algorithm("auto", strided) is ALGORITHMS[choose_by_heuristic(strided)]
         assert choose_conv_algorithm("auto", strided._replace(win=PADDED)) is ALGORITHMS["winograd4"]
     with pytest.raises(ValueError, match=r"'winograd4' does not apply .*Use algorithm="):
         choose_conv_algorithm("winograd4", strided)
     with (
-        pytest.raises(ValueError, match=r"Unknown convolution algorithm 'gemm'.*rule, tuned, im2row"),
-        use_conv_algorithm("gemm"),
+        pytest.raises(ValueError, match=r"Unknown convolution algorithm 'gemm' in SPARKDL_CONV.*rule, tuned, im2row"),
+        mock.patch.object(algorithms, "_preferred", "gemm"),
     ):
-        pass
+        choose_conv_algorithm("auto", strided)
 
 
 def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,6 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import batch_invariant_matmul, share_products
-from sparkdl.compiled.kernels import flat_view
 from sparkdl.ops.fast import matmul as fast
 from sparkdl.ops.matmul import add_matmul, matmul
 from tests.support.case_groups import within
@@ -237,13 +236,3 @@ def test_kernel_rows_are_bitwise_independent_of_other_rows(kernels: bool) -> Non
     whole = matmul(a, b)
     for rows in (slice(0, 1), slice(3, 14), slice(150, 200)):
         assert matmul(a[rows], b).tobytes() == whole[rows].tobytes()
-
-
-def test_flat_view_spans_first_to_last_element() -> None:
-    x = np.arange(24.0).reshape(2, 3, 4)
-    np.testing.assert_array_equal(flat_view(x[:, 1:, 1:3]), np.arange(5.0, 23.0))
-    np.testing.assert_array_equal(flat_view(x.T), np.arange(24.0))
-    assert np.shares_memory(flat_view(x[:, 1:]), x)
-    frozen = x.copy()
-    frozen.flags.writeable = False
-    assert flat_view(frozen).flags.writeable  # kernels are compiled for writable arrays

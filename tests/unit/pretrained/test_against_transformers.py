@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn, pretrained
-from sparkdl.apps.text.finetune import copy_pretrained_encoder_weights
+from sparkdl.apps.text.finetune import name_encoder_weights
 from tests.support.pretrained import GOLDEN, TEXTS, make_images, run_transformers, write_model
 
 pytestmark = pytest.mark.long
@@ -15,11 +15,17 @@ def hf():
     return pytest.importorskip("transformers")
 
 
+def copy_weights(encoder, model, params):
+    views = model.layout.view_by_name(params)
+    for name, value in name_encoder_weights(model, [encoder], None).items():
+        views[name][...] = value
+
+
 def assert_gradients_agree(encoder, values, reference, output, folder):
     """Compare all gradients. Those of `reference` are saved in place of its weights, to map their names."""
     model = nn.Model(encoder.net, nn.MSE(), encoder.in_shape)
     params, grad = np.zeros((2, model.layout.size), np.float32)
-    copy_pretrained_encoder_weights(model, params, [encoder])
+    copy_weights(encoder, model, params)
     y, cache = model.forward(params, encoder.processor(values), nn.Ctx())
     dy = np.random.default_rng(0).standard_normal(y.shape, np.float32)
     model.backward(params, cache, dy, grad, nn.Ctx(dx=False))
@@ -52,7 +58,7 @@ def test_exported_lora_adapters_are_merged(hf, tmp_path):
     encoder, rng = pretrained.load(GOLDEN / "bert"), np.random.default_rng(0)
     model = nn.Model(encoder.to_finetuning_layer("lora"), nn.MSE(), encoder.in_shape)
     params = 0.2 * rng.standard_normal(model.layout.size, np.float32)
-    copy_pretrained_encoder_weights(model, params, [encoder])
+    copy_weights(encoder, model, params)
     encoder.with_weights(model.layout.view_by_name(params)).export(folder := tmp_path / "export")
     reference, report = hf.AutoModel.from_pretrained(folder, output_loading_info=True)
     assert not any(report.values())

@@ -21,7 +21,6 @@ from sparkdl.comm.cost import (
     hierarchical_allreduce_cost,
     shared_memory_allreduce_cost,
 )
-from sparkdl.comm.cost import simulate_schedule_seconds as simulate_schedule
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.base import list_schedule_steps
 from sparkdl.comm.topology import RankPlacement
@@ -39,6 +38,7 @@ from sparkdl.simulate.run import simulate
 from sparkdl.simulate.server import SimulatedServers
 from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedAveraging, SimulatedDriverAggregation
 from tests.support.case_groups import within
+from tests.support.collectives import simulate_schedule_seconds as simulate_schedule
 
 N = 25e6
 STEP = ComputeTimeModel(0.1)

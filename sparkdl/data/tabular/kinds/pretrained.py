@@ -292,7 +292,7 @@ class Image(PretrainedKind):
                     if (content := load_image_value(value)) is None:
                         continue
                     is_file = isinstance(content, bytes)
-                    image: Any = content if is_file else spark_image_to_array(content, None)
+                    image: Any = content if is_file else spark_image_to_array(content)
                     pixels[row] = encoder.processor([image])[0]
                     check_pixel_range(image, self._processor.pixel_range, name, row, problems)
                     identities[row] = content if is_file else content["data"]

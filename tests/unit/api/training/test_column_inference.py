@@ -24,7 +24,7 @@ from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.numeric import NumberFeatureEncoder
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.validation.statistics import group_columns_by_type
+from sparkdl.lake.validation.statistics import classify_columns
 from sparkdl.tuning import search
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -320,5 +320,5 @@ def test_spark_infers_and_profiles_the_same_kinds(spark):
     assert get_kinds(model) == get_kinds(fit(rows, features=features))
     assert [type(kind) for kind in get_kinds(model).values()] == [Number, Time, Category, Category]
     for declared in ({}, {"day": "time", "amount": Number(decimal=",")}):
-        groups = group_columns_by_type(df, DataSpec(features, "y", columns=declared), "classes")
+        groups = classify_columns(df, DataSpec(features, "y", columns=declared), "classes")[0]
         assert groups.others == ("amount", "day")

@@ -24,7 +24,7 @@ from sparkdl.data.shards.shard import Shard
 from sparkdl.data.text_labels import look_like_tag_lists
 from sparkdl.errors import DataError
 from sparkdl.lake import retrain
-from sparkdl.lake.validation.statistics import group_columns_by_type
+from sparkdl.lake.validation.statistics import classify_columns
 from sparkdl.versions import create_dataframe
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -273,7 +273,7 @@ def test_retraining_reads_numbers_stored_as_text(spark, tmp_path):
     }
     config = from_dict(sections, folder=str(tmp_path))
     assert retrain(config, "3", spark=spark).decision == "promoted"
-    assert "y" in group_columns_by_type(spark.read.parquet(str(tmp_path / "lake")), config.data.spec, "values").numbers
+    assert "y" in classify_columns(spark.read.parquet(str(tmp_path / "lake")), config.data.spec, "values")[0].numbers
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,10 @@ import pytest
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop
 from sparkdl.data.vision.augment import AUGMENTATIONS, augment, sample_uniform_per_row
-from sparkdl.data.vision.decode import decode_image, spark_image_to_array
+from sparkdl.data.vision.decode import spark_image_to_array
+from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import DataError
+from tests.support.pictures import decode_image
 
 RNG = np.random.default_rng(0)
 COLOUR = RNG.integers(0, 256, (6, 8, 3), np.uint8)
@@ -69,7 +71,7 @@ def test_invalid_image_error_shows_the_first_bytes() -> None:
 @pytest.mark.parametrize("channels", [1, 3, 4])
 def test_structs_of_spark_are_turned_to_rgb(channels: int) -> None:
     pixels = RNG.integers(0, 256, (3, 5, channels), np.uint8)
-    assert np.array_equal(spark_image_to_array(struct(pixels), None), pixels)
+    assert np.array_equal(spark_image_to_array(struct(pixels)), pixels)
 
 
 def test_structs_are_converted_and_resized_as_files_are() -> None:
@@ -80,20 +82,23 @@ def test_structs_are_converted_and_resized_as_files_are() -> None:
         (3, (3, 3), "crop"),
     ):
         expected = decode_image(png(COLOUR), channels, size, resize)
-        assert np.array_equal(spark_image_to_array(struct(COLOUR), channels, size, resize), expected)
+        assert np.array_equal(
+            ImageView(size, channels, resize).render(spark_image_to_array(struct(COLOUR)))[0], expected
+        )
 
 
 @pytest.mark.parametrize("changes", [{"mode": -1}, {"height": -1}, {"data": b"short"}, {"mode": 0}, {"mode": 21}])
 def test_invalid_image_structs_are_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="not a valid 8-bit image: Spark image mode"):
-        spark_image_to_array(struct(COLOUR, **changes), None)
+        spark_image_to_array(struct(COLOUR, **changes))
 
 
 def test_unconverted_struct_needs_no_pillow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "PIL", None)
-    assert np.array_equal(spark_image_to_array(struct(COLOUR), 3, (6, 8), "crop"), COLOUR)
+    pixels = spark_image_to_array(struct(COLOUR))
+    assert np.array_equal(ImageView((6, 8), 3, "crop").render(pixels)[0], COLOUR)
     with pytest.raises(DataError, match=r"pip install Pillow$"):
-        spark_image_to_array(struct(COLOUR), 1)
+        ImageView(None, 1, "none").render(pixels)
 
 
 def test_images_are_stretched_or_cropped_to_a_size() -> None:

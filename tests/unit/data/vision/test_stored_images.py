@@ -16,11 +16,11 @@ import sparkdl
 from sparkdl import nn, pretrained
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import restore_encoders
-from sparkdl.data.vision.decode import decode_image
 from sparkdl.errors import DataError
 from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.case_groups import within
+from tests.support.pictures import decode_image
 from tests.support.pretrained import GOLDEN
 
 GRAY = np.arange(0, 256, 4, dtype=np.uint8).reshape(8, 8)

@@ -60,14 +60,11 @@ def test_softmax_family_matches_scipy(dtype: type, shape: tuple[int, ...]) -> No
     ):
         assert ours.dtype == dtype
         np.testing.assert_allclose(ours, theirs, rtol=rtol, atol=1e-6 if dtype == np.float32 else 1e-14)
-    if z.size:
-        np.testing.assert_allclose(soft.logsumexp(z), scipy.special.logsumexp(z, axis=-1), rtol=rtol)
 
 
 def test_softmax_is_shifted_by_the_row_maximum() -> None:
     z = np.array([[0.0, 0.0], [1000.0, 1000.0]], np.float32)
     assert soft.softmax(z).tolist() == [[0.5, 0.5], [0.5, 0.5]]
-    assert soft.logsumexp(z).tolist() == pytest.approx([np.log(2), 1000 + np.log(2)])
     np.testing.assert_allclose(soft.log_softmax(z), np.full((2, 2), -np.log(2)), rtol=1e-6)
 
 

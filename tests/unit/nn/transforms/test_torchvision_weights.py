@@ -16,7 +16,7 @@ from sparkdl.nn import Ctx, Layout, from_torchvision
 from sparkdl.nn.transforms.torchvision import is_torchvision_state_dict, map_torchvision_names
 from sparkdl.nn.zoo import ZOO
 from sparkdl.storage.files import LocalFiles
-from sparkdl.train.checkpoint.warm_start import load_weights
+from sparkdl.train.checkpoint.warm_start import read_weights
 
 RNG = np.random.default_rng(5)
 Shapes = dict[str, tuple[int, ...]]
@@ -151,13 +151,13 @@ def test_config_can_start_from_state_dict(tmp_path: Path) -> None:
     save_file(state, path)
     layout = layout_of("resnet18")
     params = np.zeros(layout.size, np.float32)
-    load_weights(LocalFiles(), path, layout, params)
+    read_weights(LocalFiles(), path).copy_into_params(layout, params)
     views = layout.view_by_name(params)
     for name, a in from_torchvision(layout, state).items():
         assert np.array_equal(views[name], a)
     deeper = layout_of("resnet34")
     with pytest.raises(ModelFormatError, match=r"was written for another model\. .*missing: .*residual_"):
-        load_weights(LocalFiles(), path, deeper, np.zeros(deeper.size, np.float32))
+        read_weights(LocalFiles(), path).copy_into_params(deeper, np.zeros(deeper.size, np.float32))
 
 
 def torch_resnet18(nn: Any, torch: Any) -> Any:

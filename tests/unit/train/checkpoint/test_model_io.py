@@ -17,7 +17,7 @@ from sparkdl.errors import ConfigError, ModelFormatError, TrainingError
 from sparkdl.nn import BatchNorm, Dense, Model, ReLU, Sequential, SoftmaxCrossEntropy, Tanh
 from sparkdl.storage.files import LocalFiles
 from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model
-from sparkdl.train.checkpoint.warm_start import load_weights
+from sparkdl.train.checkpoint.warm_start import read_weights
 from sparkdl.train.history import History
 from sparkdl.train.metrics import F1, Accuracy, TopKAccuracy
 
@@ -192,23 +192,23 @@ def test_load_weights_accepts_a_folder_or_file(tmp_path: Path) -> None:
     tensors = {name: np.full(shape, 2.0) for name, shape in MODEL.layout.shapes().items()}
     save_file(tensors, tmp_path / "own.safetensors")
     params = np.zeros(MODEL.layout.size, np.float32)
-    load_weights(FILES, path, MODEL.layout, params)
+    read_weights(FILES, path).copy_into_params(MODEL.layout, params)
     assert params.tobytes() == state().params.tobytes()
-    load_weights(FILES, str(tmp_path / "own.safetensors"), MODEL.layout, params)
+    read_weights(FILES, str(tmp_path / "own.safetensors")).copy_into_params(MODEL.layout, params)
     assert (params == 2).all()
 
 
 def test_incompatible_weights_are_rejected(tmp_path: Path) -> None:
     params = np.zeros(MODEL.layout.size, np.float32)
     with pytest.raises(ModelFormatError, match=r"no weights in .*: .*weights\.safetensors does not exist"):
-        load_weights(FILES, str(tmp_path), MODEL.layout, params)
+        read_weights(FILES, str(tmp_path)).copy_into_params(MODEL.layout, params)
     (tmp_path / "bad.safetensors").write_bytes(b"no tensors at all")
     with pytest.raises(ModelFormatError, match="not the safetensors format"):
-        load_weights(FILES, str(tmp_path / "bad.safetensors"), MODEL.layout, params)
+        read_weights(FILES, str(tmp_path / "bad.safetensors")).copy_into_params(MODEL.layout, params)
     save_file({"dense_0/W": np.ones((5, 9))}, tmp_path / "other.safetensors")
     with pytest.raises(
         ModelFormatError,
         match=r"written for another model\. .*dense_0/W \(5, 9\), here \(5, 4\)",
     ):
-        load_weights(FILES, str(tmp_path / "other.safetensors"), MODEL.layout, params)
+        read_weights(FILES, str(tmp_path / "other.safetensors")).copy_into_params(MODEL.layout, params)
     assert not params.any()
