@@ -7,6 +7,7 @@ Only missing records are written, so the same command adds a new scenario to an 
 Each part has its scenarios in tests/support (see PARTS), and later code must:
 
 files       Predict the same with the models, and continue the checkpoints and registries.
+served      Predict the same with further models, such as those of images.
 defaults    Continue the checkpoint of a fit without settings, from 0.6.0 on to the release's result.
 mlflow      Predict the same with a logged model. The oldest release with MLflow and those from 0.9.0 have this record.
 runs        Continue a checkpoint and a tuning journal of each task, to the release's results.
@@ -34,6 +35,7 @@ from tests.support.spark_processes import ROOT, environment
 # Each part's function, and the first version that can run it. Later parts read what "files" has written.
 PARTS = {
     "files": ("releases:record", (0, 1)),
+    "served": ("releases:record_served", (0, 4)),
     "defaults": ("released_defaults:record", (0, 1)),
     "mlflow": ("releases:record_mlflow", (0, 1)),
     "runs": ("released_runs:record", (0, 4)),

@@ -1,18 +1,14 @@
-"""Command lines that succeed or fail in the ways that a scheduler tells apart, and a release's exit codes for them."""
+"""Files and configurations on which commands succeed or fail in the ways that a scheduler tells apart."""
 
 from __future__ import annotations
 
 import shutil
-import tempfile
-from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from tests.support import releases
-from tests.support.commands import run_command
 
 SECTIONS = """
 [model]
@@ -46,63 +42,6 @@ path = "scored"
 key = ["a", "b"]
 """
 SCORE = "predict --registry ./registry --name golden --lake ./lake ./scored --as-of"
-# The commands of a scenario run in turn. "./" stands for the folder of `write_inputs`.
-SCENARIOS = {
-    "usage": ["--version", "--help", "", "trian", "train --no-such-flag", "registry"],
-    "train": [
-        "train ./train.toml --output ./new",
-        "train ./train.toml --output ./new",
-        "train ./train.toml --output ./new --overwrite",
-        "train ./absent.toml",
-        "train ./train.toml --set training.epocs=2",
-        "train ./train.toml --set training.epochs=-1",
-        "train ./train.toml --set optimizer.name=sgd --set optimizer.lr=1e300",
-        "train --data ./rows.parquet --label absent --output ./other",
-        "train --data ./absent.parquet --label label --output ./other",
-        "train --data ./corrupt.parquet --label label --output ./other",
-        "init --data ./rows.parquet --label label",
-    ],
-    "tune": ["tune ./tune.toml", "tune ./tune.toml --set tune.sampler.name=absent"],
-    "apply": [
-        "predict ./model ./rows.parquet ./out.parquet",
-        "predict ./model ./rows.parquet ./out.parquet",
-        "predict ./model ./incomplete.parquet ./other.parquet",
-        "predict ./model ./invalid.parquet ./other.parquet",
-        "predict ./model ./invalid.parquet ./other.parquet --skip-invalid",
-        "predict ./absent ./rows.parquet ./third.parquet",
-        "evaluate ./model ./rows.parquet",
-        "evaluate ./model ./incomplete.parquet",
-        "evaluate ./damaged ./rows.parquet",
-        "serve ./damaged --port 0",
-        "serve ./model --port 0 --max-queue 0",
-    ],
-    "registry": [
-        "registry list ./registry/golden",
-        "registry diff ./registry/golden",
-        "registry show ./registry/golden 9",
-        "registry rollback ./registry/golden",
-        "registry rollback ./registry/golden",
-        "registry list ./absent",
-    ],
-    "retrain": [
-        "retrain ./lake.toml --as-of 2024-01-04",
-        "retrain ./lake.toml --as-of 2024-01-04",
-        "retrain ./train.toml",
-    ],
-    "monitor": [f"{SCORE} 2024-01-04", "monitor ./lake.toml --as-of 2024-01-04"],
-    "drift": [f"{SCORE} 2024-01-05", "monitor ./lake.toml --as-of 2024-01-05"],
-    "worse_metric": [f"{SCORE} 2024-01-06", "monitor ./lake.toml --as-of 2024-01-06"],
-}
-if releases.VERSION >= (0, 5):
-    SCENARIOS["late_job"] = [f"{SCORE} 2024-01-04", "monitor ./lake.toml --as-of 2024-02-01"]
-    SCENARIOS["interventions"] = [
-        "registry pin ./registry/golden",
-        "registry pin ./registry/golden --reason audit",
-        "registry promote ./registry/golden 1 --reason audit",
-        "registry unpin ./registry/golden",
-        "registry accept ./registry/golden 2023-01-01",
-        "erase ./lake.toml --dry-run",
-    ]
 
 
 def write_inputs(release, folder):
@@ -126,29 +65,3 @@ def write_inputs(release, folder):
         (folder / f"lake/day={day}").mkdir()
         frame.to_parquet(folder / f"lake/day={day}/rows.parquet", schema=rows.schema)
     releases.reset_modification_times(folder / "lake")
-
-
-def run_lines(release, folder, lines):
-    """Run command lines on copies of a release's files, and return each line with its exit code."""
-    write_inputs(release, folder)
-    codes = []
-    for line in lines:
-        try:
-            code, output = run_command(*(folder / word if word.startswith("./") else word for word in line.split()))
-        except SystemExit as stop:
-            code, output = stop.code, ""
-        print(f"$ sparkdl {line}\n{output}exit code {code}")  # pytest shows this if a code has changed
-        codes.append([line, code])
-    return codes
-
-
-def record_scenario(release, name):
-    from pyspark.sql import SparkSession
-
-    SparkSession.builder.master("local[2]").config("spark.sql.shuffle.partitions", 2).getOrCreate()
-    with tempfile.TemporaryDirectory() as folder:
-        return run_lines(release, Path(folder), SCENARIOS[name])
-
-
-def record(folder):
-    releases.add_records(folder / "exit_codes.json", SCENARIOS, partial(record_scenario, folder))

@@ -6,10 +6,10 @@ record_release.py runs them with a release's own code. Golden files are never re
 from __future__ import annotations
 
 import importlib
+import io
 import json
 import os
 import shutil
-import warnings
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -62,22 +62,19 @@ class Affine(nn.Layer):
         return dy * self.scale * (1 - cache**2)
 
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # the hooks have the names that every release knows
+@dataclass(frozen=True)
+class HalfSquare(nn.Loss):
+    target = "values"
 
-    @dataclass(frozen=True)
-    class HalfSquare(nn.Loss):
-        target = "values"
+    def __call__(self, z, y, w):
+        error = z - y.reshape(z.shape)
+        return float((error**2).sum() / 2), float(len(z)), error
 
-        def __call__(self, z, y, w):
-            error = z - y.reshape(z.shape)
-            return float((error**2).sum() / 2), float(len(z)), error
+    def to_predictions(self, z):
+        return z
 
-        def link(self, z):
-            return z
-
-        def check(self, out_shape, classes=None, target_shape=None):
-            pass
+    def check_shapes(self, out_shape, classes=None, target_shape=None):
+        pass
 
 
 class StopMidEpoch(Callback):
@@ -238,6 +235,46 @@ def record_module(folder):
     model = train_module("module", 0)
     model.save(str(folder / "module" / "saved"))
     path.write_text(json.dumps(expected | {"module": predict(model)}) + "\n")
+
+
+def encode_image(value):
+    from PIL import Image
+
+    file = io.BytesIO()
+    Image.new("RGB", (4, 4), (round(127 + 127 * value), 90, 30)).save(file, "PNG")
+    return file.getvalue()
+
+
+def make_served_rows(start=0):
+    rows = make_mixed_rows(start)
+    a = rows["a"].to_numpy()
+    rows = rows.append_column("pixels", pa.array(np.outer(a, np.arange(4)).round(2).tolist()))
+    return rows.append_column("photo", pa.array(map(encode_image, a)))
+
+
+def record_served(folder):
+    """Add the kinds of model that `record` does not save, and their predictions."""
+    encoder = shutil.copytree(GOLDEN.parent / "pretrained" / "resnet", "resnet")
+    tabular = {"name": "tabular", "hidden": 4, "members": 2, "dim": 2}
+    photo = {"kind": "image", "encoder": encoder}
+    cases = {
+        "skip": (tabular, sparkdl.DataSpec(["a", "b", "color"], "label", handle_invalid="skip")),
+        "cnn": ({"name": "cnn", "filters": [4], "hidden": 8}, sparkdl.DataSpec(["pixels"], "label", shape=(2, 2, 1))),
+        "image": ("tabular", sparkdl.DataSpec(["photo"], "label", columns={"photo": photo})),
+        "reconstruction": ({"name": "mlp", "hidden": [4]}, sparkdl.DataSpec(["a", "b"], task="autoencoder")),
+    }
+    for name, (net, spec) in cases.items():
+        if not (folder / "served" / name).exists():
+            sparkdl.fit(make_served_rows(), net, spec, training={"epochs": 3}, workers=1).save(
+                str(folder / "served" / name)
+            )
+    add_records(
+        folder / "served.json", cases, lambda name: score_served_model(sparkdl.load(str(folder / "served" / name)))
+    )
+
+
+def score_served_model(model):
+    return model.predict(make_served_rows(100).slice(0, 2)).tolist()
 
 
 def record_mlflow(folder):

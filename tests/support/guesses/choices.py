@@ -1,8 +1,6 @@
-"""Start a fit on an input, and describe what the fit has inferred. Earlier releases run this module too."""
+"""Start a fit on an input, and describe what the fit has inferred."""
 
 import io
-import json
-import logging
 import os
 import re
 import tempfile
@@ -17,7 +15,6 @@ import sparkdl
 from tests.support.guesses.rules import INPUTS
 from tests.support.spark_processes import ROOT
 
-RECORD = "guesses.json"
 REFUSED = "refused"
 # Folders with the names of the default models, so that nothing is downloaded.
 STAND_INS = {
@@ -89,12 +86,3 @@ def describe_choices(name, setting=None, stream=None):
     if isinstance(data, str) and "." not in data:
         parts.append(f"rows {info.train_rows}+{info.valid_rows}")
     return "; ".join(parts)
-
-
-def record(folder):
-    """Add the choices for the inputs that the release's record lacks, and drop those of deleted inputs."""
-    logging.disable(logging.WARNING)
-    path = folder.resolve() / RECORD
-    known = json.loads(path.read_text()) if path.exists() else {}
-    choices = {name: known.get(name) or describe_choices(name) for name in INPUTS}
-    path.write_text(json.dumps(choices, indent=0, ensure_ascii=False) + "\n", encoding="utf-8")

@@ -1,7 +1,4 @@
-"""Each rule that infers a kind, a task or a layout, with inputs that it must take and look-alikes that it must leave.
-
-After adding an input, record each release that has guesses.json: python -m tests.support.record_release COMMIT guesses
-"""
+"""Each rule that infers a kind, a task or a layout, with inputs that it must take and look-alikes to leave."""
 
 import re
 from collections.abc import Callable, Mapping

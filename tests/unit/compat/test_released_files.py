@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -17,11 +19,13 @@ from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.splits import Split
 from sparkdl.lake.sources.expressions import hash_to_unit_interval
 from tests.support import releases
-from tests.support.releases import EPOCHS, GOLDEN, STOP_STEP, predict, train
+from tests.support.releases import EPOCHS, GOLDEN, RELEASES, STOP_STEP, predict, read_records, train
+from tests.support.spark_processes import environment
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 CASES = [(path.parts[-3], path.parts[-2]) for path in sorted(GOLDEN.glob("*/*/model"))]
+SERVED = read_records("served.json")
 
 
 def releases_with(name):
@@ -40,22 +44,30 @@ def test_saved_model_predicts_the_same_before_and_after_resaving(release, case, 
     assert predict(sparkdl.load(str(tmp_path / "model"))) == predict(model)
 
 
-@pytest.mark.parametrize("path", sorted(GOLDEN.glob("*/tasks/*")), ids=lambda path: f"{path.parts[-3]}-{path.name}")
-def test_saved_model_of_each_task_predicts_the_same(path):
-    predictions = sparkdl.load(str(path)).predict(releases.make_mixed_rows(100).slice(0, 6))
-    np.testing.assert_allclose(predictions, read_expected(path.parts[-3], f"tasks/{path.name}"), rtol=1e-4)
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_each_saved_model_predicts_the_same_in_a_new_process(release):
+    paths = [str(path.parent.relative_to(GOLDEN)) for path in sorted(GOLDEN.glob(f"{release}/**/model.json"))]
+    command = [sys.executable, "-m", "tests.support.fresh_loads", *paths]
+    results = json.loads(subprocess.check_output(command, env=environment(), timeout=300))
+    assert {path: result["error"] for path, result in results.items() if "error" in result} == {}
+    expected = json.loads((GOLDEN / release / "predictions.json").read_text())
+    expected |= {f"served/{name}": record for (each, name), record in SERVED.items() if each == release}
+    for path in paths:
+        if (predictions := results[path]["predictions"]) is not None:
+            case = path.partition("/")[2].removesuffix("/model").removesuffix("/saved")
+            tolerance = {"rtol": 1e-4, "atol": 1e-6} if "/" in case else {"rtol": 1e-9}  # float32, or float64
+            np.testing.assert_allclose(predictions, expected[case], err_msg=path, **tolerance)
 
 
-@pytest.mark.parametrize("path", sorted(GOLDEN.glob("*/models/*")), ids=lambda path: f"{path.parts[-3]}-{path.name}")
-def test_saved_model_of_each_later_kind_scores_the_same(path):
-    scores = releases.score_later_model(path.name, sparkdl.load(str(path)))
-    np.testing.assert_allclose(scores, read_expected(path.parts[-3], f"models/{path.name}"), rtol=1e-4, atol=1e-6)
-
-
-@releases_with("module")
-def test_saved_pytorch_module_predicts_the_same(release):
-    model = sparkdl.load(str(GOLDEN / release / "module/saved"))
-    np.testing.assert_allclose(predict(model), read_expected(release, "module"), rtol=1e-9)
+@pytest.mark.long
+@releases_with("mlflow")
+def test_mlflow_model_predicts_the_same_in_a_new_process(release):
+    pytest.importorskip("mlflow")
+    program = "import sys; from tests.support import releases; print(releases.score_mlflow_model(sys.argv[1]))"
+    command = [sys.executable, "-c", program, str(GOLDEN / release / "mlflow")]
+    predictions = json.loads(subprocess.check_output(command, env=environment(), timeout=300))
+    np.testing.assert_allclose(predictions, read_records("mlflow.json")[release, "predictions"], rtol=1e-9)
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""What a look-alike of a guess trains, at each entry point. test_released_guesses.py has the choices for many more."""
+"""What a look-alike of a guess trains, at each entry point. test_guess_rules.py has the choices for many more."""
 
 import json
 

@@ -1,8 +1,0 @@
-"""Entry point for spark-submit. Takes the same arguments as `sparkdl tune`."""
-
-import sys
-
-from sparkdl.__main__ import main
-
-if __name__ == "__main__":
-    sys.exit(main(["tune", *sys.argv[1:]]))
