@@ -36,7 +36,7 @@ from bench.support.throttled_hosts import CIDR, DRIVER, Enter, can_throttle, thr
 from sparkdl import DataSpec, Training, fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions
-from sparkdl.comm.measure import measure_latency_and_bandwidth, save_link_costs
+from sparkdl.comm.measure import measure_latency_and_bandwidth
 from sparkdl.comm.rendezvous import connect
 from sparkdl.config.load import load_network_speeds
 from sparkdl.data.synthetic import synthetic
@@ -127,7 +127,8 @@ def _measure(rank: int, hosts: tuple[str, ...], folder: Path, secret: bytes, pat
     with connect(rank, len(hosts), allgather, secret, job_id="links", options=options) as t:
         link = measure_latency_and_bandwidth(t, [range(len(hosts))])
     if rank == 0:
-        save_link_costs(path, link)
+        text = f"[between]\nalpha_us = {link.alpha * 1e6}\ngbit_s = {8e-9 / link.beta}\ngamma = {link.gamma}\n"
+        path.write_text(text, encoding="utf-8")
 
 
 def compare_step_times(args: argparse.Namespace, processes: int, data: pa.Table, folder: Path) -> list[Row]:

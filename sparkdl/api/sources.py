@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, Literal
@@ -89,12 +89,9 @@ def materialize_shards(
     data: Any,
     spec: DataSpec,
     *,
-    valid: Any = None,
     labels: LabelMap | None = None,
     preprocess: Preparation | None = None,
     workers: int = 0,
-    master: Master | Backend = "threads",
-    placement: Callable[[int], Placement] = Placement.from_rank_count,
     info: DataInfo | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
     """Write the data to temporary files, one shard per worker, for the duration of a `with` block.
@@ -104,22 +101,18 @@ def materialize_shards(
     Args:
         data: Spark DataFrame, Arrow table, pandas DataFrame or path.
         spec: The feature and label columns and their preprocessing.
-        valid: Separate validation data.
         labels: Classes of an existing model. By default they are learned from the data.
         preprocess: Preprocessing of an existing model. By default it is fitted to the data.
         workers: Number of shards. 0 means one per task slot or CPU.
-        master: Backend for data that is not a Spark DataFrame.
-        placement: Function from the number of workers to the assignment of rows to ranks.
         info: Data description of an existing model. Files are parsed with that model's CSV options and column types.
 
     Raises:
         DataError: If the data is unusable.
-        ConfigError: If `placement` rejects the number of workers.
     """
     spec = load_encoders(spec)
-    source = select_splits(open_source(data), valid, spec, info, labels=labels, preprocess=preprocess)
-    backend = create_backend(source, workers, master)
-    ranks = placement(workers or source.count_slots())
+    source = select_splits(open_source(data), None, spec, info, labels=labels, preprocess=preprocess)
+    backend = create_backend(source, workers, "threads")
+    ranks = Placement.from_rank_count(workers or source.count_slots())
     spec = get_label_kind(spec).add_names(spec, labels, source.read_schema)
     shares_cores = len(ranks.parts) > 1 and source.spark is None  # BLAS threads would compete with the workers
     with (

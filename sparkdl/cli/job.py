@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import posixpath
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
@@ -28,7 +28,6 @@ from sparkdl.config.sections import DataConfig
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data.io.files import open_file_dataset, require_local_path
-from sparkdl.data.io.options import detect_format
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE, synthetic
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
@@ -47,7 +46,6 @@ from sparkdl.versions import create_dataframe
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
-    from pyspark.sql.types import StructType
 
 
 class TrainingJobResult(NamedTuple):
@@ -150,13 +148,11 @@ def train(
 
 
 @use_stop_request()
-def save_and_test_model(
-    config: Config, model: TrainedModel, test: Any, *, shown: Any = None, trained_on: Any = None
-) -> TrainingJobResult:
+def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, trained_on: Any = None) -> TrainingJobResult:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
-    The report sums over the rows `shown`, by default `test`, and shows none of them. The test rows of histories
-    continue the rows `trained_on`. Nothing is written if training was interrupted.
+    The report sums over the test rows, and shows none of them. The test rows of histories continue the rows
+    `trained_on`. Nothing is written if training was interrupted.
 
     Raises:
         TrainingError: If the model had to be saved to a fallback location.
@@ -174,6 +170,7 @@ def save_and_test_model(
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
         return TrainingJobResult(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics
+    shown = None
     if output.model is not None:  # save first, so that invalid test data cannot lose the model
         with defer_interrupt():
             save(model, output.model, output.overwrite)
@@ -198,34 +195,10 @@ def save_and_test_model(
     return TrainingJobResult(model, metrics, output.model, metrics_path, checkpoints, report_path)
 
 
-def open_dataset(
-    spark: SparkSession | None,
-    path: str,
-    file_format: str | None = None,
-    options: Mapping[str, Any] | None = None,
-    schema: StructType | None = None,
-) -> Any:
-    """Open a data set as a DataFrame, or as `DataFiles` if `spark` is None.
-
-    An explicit `schema` replaces type detection and uses Spark's own parser.
-    """
-    if spark is None:
-        if not is_remote(path) and file_format != "iceberg":  # an Iceberg table may be named instead
-            require_local_path(path)  # report a missing test set before training
-        return DataFiles(path, file_format, options or {})
-    from sparkdl.data.spark.files import read_files
-    from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
-
-    path = to_spark_url(path, spark)
-    if schema is None:
-        return read_files(spark, path, file_format, options)
-    path = anchor_local_path(path, spark)
-    return spark.read.load(path, file_format or infer_file_format(path), schema, **{"header": True, **(options or {})})
-
-
-def infer_file_format(path: str) -> str:
-    """Return the file format implied by the extension of `path`, defaulting to Parquet."""
-    return detect_format([path]) or "parquet"
+def _open_local_files(path: str, data: DataConfig) -> DataFiles:
+    if not is_remote(path) and data.format != "iceberg":  # an Iceberg table may be named instead
+        require_local_path(path)  # report a missing test set before training
+    return DataFiles(path, data.format, data.options or {})
 
 
 def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | None = None) -> tuple[Any, Any, Any]:
@@ -243,7 +216,7 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
 
 def _open_local_splits(data: DataConfig) -> tuple[Any, Any, Any]:
     paths = (data.train, data.valid, data.test)
-    train, valid, test = (path and open_dataset(None, path, data.format, data.options) for path in paths)
+    train, valid, test = (path and _open_local_files(path, data) for path in paths)
     if test:  # report a missing test column before training
         names = data.spec.required_columns
         open_file_dataset(test, columns=names, text_columns=names).require_columns(names, test)

@@ -5,11 +5,8 @@ All ranks measure at the same time, to capture contention for cores and links, a
 
 from __future__ import annotations
 
-import json
-import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
@@ -20,7 +17,6 @@ from sparkdl.comm.collectives import AllreduceName, allreduce, barrier
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.transport.base import Transport
 
-LINKS_FORMAT_VERSION = 1
 PROBE_BYTES = (8, 1 << 16, 1 << 20)
 QUICK_S = 2e-3  # the largest probe is used only if the middle one takes less than this
 TIMED_BYTES = tuple(1 << k for k in (9, 12, 15, 18, 20, 22))
@@ -48,36 +44,6 @@ def measure_latency_and_bandwidth(t: Transport, rings: Sequence[Sequence[int]]) 
     nbytes = large if short < QUICK_S else middle
     moved, summed = _max_over_ranks(t, [_time_ring_shift(t, ring, nbytes, 5), _time_vector_addition(nbytes, 3)])
     return LinkCost(max(alpha, 1e-7), max(moved - alpha, 0.1 * moved, 1e-9) / nbytes, max(summed, 1e-9) / nbytes)
-
-
-def save_link_costs(
-    path: str | Path, between: LinkCost, within: LinkCost | None = None, *, overwrite: bool = False
-) -> None:
-    """Save the measured latency and bandwidth between and within hosts, for the `simulate.link_file` setting.
-
-    The format is JSON if the path ends in .json, and TOML otherwise. Raise ConfigError if the path holds another kind
-    of file, unless `overwrite` is true.
-    """
-    from sparkdl.storage.files import LocalFiles  # workers import this module, and need no storage
-    from sparkdl.storage.outputs import write_file
-
-    tables = {
-        name: {"alpha_us": link.alpha * 1e6, "gbit_s": 8e-9 / link.beta, "gamma": link.gamma}
-        for name, link in (("between", between), ("within", within))
-        if link is not None
-    }
-    if str(path).endswith(".json"):
-        text = json.dumps({"format_version": LINKS_FORMAT_VERSION, **tables}, indent=1)
-    else:
-        rows = (
-            f"[{name}]\n" + "".join(f"{key} = {value:.6g}\n" for key, value in t.items()) for name, t in tables.items()
-        )
-        text = "\n".join([f"format_version = {LINKS_FORMAT_VERSION}\n", *rows])
-    write_file(LocalFiles(), str(path), text.encode(), _is_link_file, overwrite=overwrite, option="overwrite=True")
-
-
-def _is_link_file(content: bytes) -> bool:
-    return re.match(rb"\W*format_version\W+\d+\W+between\W+alpha_us", content) is not None
 
 
 def benchmark_allreduce_algorithms(

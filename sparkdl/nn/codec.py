@@ -206,7 +206,7 @@ def encode(obj: object) -> dict[str, Any]:
 
     Example:
         >>> from sparkdl import nn
-        >>> nn.encode(nn.Dense(3, bias=False))
+        >>> encode(nn.Dense(3, bias=False))
         {'kind': 'dense', 'units': 3, 'bias': False}
     """
     family = _build_class_registry(BUILT_IN, None, None, legacy=False)

@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl.cli import job
 from sparkdl.config import load
-from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, read_path
+from sparkdl.data import ColorJitter, Cutout, DataFiles, Flip, RandomCrop, read_path
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.zoo import cnn
@@ -149,4 +149,4 @@ def test_non_image_file_is_reported_or_dropped(spark: SparkSession, folder: Path
 
 def test_image_format_is_rejected_without_spark(folder: Path) -> None:
     with pytest.raises(ConfigError, match=r"format .* got .image.*training\.backend"):
-        list(read_path(job.open_dataset(None, str(folder), "image")))
+        list(read_path(DataFiles(str(folder), "image")))

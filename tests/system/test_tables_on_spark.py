@@ -23,6 +23,7 @@ from sparkdl.cli import job
 from sparkdl.cli.predicting import read_with_training_schema
 from sparkdl.config import from_dict, load
 from sparkdl.data import Categories, Category, Number, Sequence
+from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.optim import AdaGrad
 from sparkdl.strategies import AllReduce, Strategy, TreeAggregate
@@ -93,7 +94,7 @@ def test_a_short_configuration_trains_on_a_csv_file_and_scores_it(spark: SparkSe
     config = load(ROOT / "conf" / "income.toml", [f"{key}={value}" for key, value in (small | places).items()])
     outcome = job.train(config, spark)
     assert outcome.metrics["test.accuracy"] > 0.76  # what always answering "<=50K" gets
-    raw = job.open_dataset(spark, str(ROOT / "data/income/test.csv"))
+    raw = read_files(spark, str(ROOT / "data/income/test.csv"))
     scored = sparkdl.load(str(tmp_path / "model")).transform(raw).select("income", "prediction").toPandas()
     assert len(scored) == 2000
     assert (scored["income"] == scored["prediction"]).mean() == pytest.approx(outcome.metrics["test.accuracy"])

@@ -30,9 +30,9 @@ import sparkdl
 from sparkdl import Callback, CheckpointPlan, DataSpec, EarlyStopping, TrainedModel, Training, fit, nn
 from sparkdl.__main__ import main
 from sparkdl.backends import base
-from sparkdl.cli import job
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.core.tree_aggregate import tree_sum
+from sparkdl.data.spark.files import read_files
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
@@ -412,10 +412,10 @@ def test_transform_rejects_invalid_input(spark: SparkSession) -> None:
 
 def test_jobs_reject_invalid_input_before_writing(spark: SparkSession, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"nowhere\.parquet"):
-        job.open_dataset(spark, str(tmp_path / "nowhere.parquet"))
+        read_files(spark, str(tmp_path / "nowhere.parquet"))
     (tmp_path / "rows.parquet").write_bytes(b"PAR1 and then nothing of the kind PAR1")
     with pytest.raises(DataError, match=r"rows\.parquet"):
-        fit(job.open_dataset(spark, str(tmp_path / "rows.parquet")), mlp(), SPEC)
+        fit(read_files(spark, str(tmp_path / "rows.parquet")), mlp(), SPEC)
     with pytest.raises(ModelFormatError, match="is not a model folder"):
         sparkdl.load(str(tmp_path))
     with pytest.raises(ConfigError, match="exists"):

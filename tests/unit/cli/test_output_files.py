@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-from functools import partial
 from pathlib import Path
 
 import pytest
 from matplotlib.figure import Figure
 
 import sparkdl
-from sparkdl.comm.cost import LinkCost
-from sparkdl.comm.measure import save_link_costs
 from sparkdl.errors import ConfigError
 from sparkdl.lake import Registry
 from sparkdl.train import HistoryFile
@@ -88,8 +85,6 @@ WRITERS = {
     "model.onnx.json": export_beside,
     "callback.json": fit_with_history,
     "callback.jsonl": fit_with_history,
-    "links.json": partial(save_link_costs, between=LinkCost(1e-5, 1e-9, 1e-9)),
-    "links.toml": partial(save_link_costs, between=LinkCost(1e-5, 1e-9, 1e-9)),
 }
 
 

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import ast
-import importlib
-import inspect
-import json
 import pkgutil
 import re
 import runpy
+from pathlib import Path
 
 import pytest
 
-from sparkdl.cli.commands import COMMANDS
 from sparkdl.versions import tomllib
-from tests.support.api_snapshot import ROOT
-from tests.support.releases import API_SNAPSHOTS, GOLDEN
 
+ROOT = Path(__file__).resolve().parents[3]
 API = tomllib.loads((ROOT / "docs/api.toml").read_text(encoding="utf-8"))
 LISTED = [
     f"{module}:{name}"
@@ -28,87 +24,64 @@ LISTED = [
 # The upgrading page is about the names of earlier releases.
 GUIDES = [ROOT / "README.md", *(ROOT / "docs").glob("modes/*.md"), *(ROOT / "docs").glob("*.md")]
 GUIDES = [page for page in GUIDES if page.name != "upgrading.md"]
+MODULES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path.read_text(encoding="utf-8")
+    for path in sorted((ROOT / "sparkdl").rglob("*.py"))
+}
 
 
-def read_public_modules():
-    """Map each module without an underscore prefix in its path to its `__all__`, if it has one."""
-    modules = {}
-    for path in (ROOT / "sparkdl").rglob("*.py"):
-        module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-        if "._" not in module:
-            exports = re.search(r"(?ms)^__all__\b.*?= (\[.*?\])", path.read_text(encoding="utf-8"))
-            modules |= {module: ast.literal_eval(exports[1])} if exports else {}
-    return modules
+def list_documented_names(module):
+    return sorted(path.partition(":")[2] for path in LISTED if path.startswith(f"{module}:"))
 
 
-def list_released_names():
-    """List what the releases exported as "module:name", and their modules as "module:"."""
-    paths = set()
-    for release in API_SNAPSHOTS:
-        snapshot = json.loads((GOLDEN / release / "api.json").read_text())
-        paths |= snapshot["exports"].keys()
-        paths |= {f"{module}:{name}" for module, names in snapshot["modules"].items() for name in ("", *names)}
-    return paths
-
-
-def find_unlisted_exports(modules):
-    """Return the public modules and names that are neither listed nor released."""
-    known = {*LISTED, *list_released_names(), *(f"sparkdl.cli.commands.{name}:" for name in COMMANDS)}
-    # The module that defines a listed name may export it too.
-    known |= {f"{getattr(pkgutil.resolve_name(path), '__module__', '')}:{path.partition(':')[2]}" for path in LISTED}
-    known |= {f"{path.partition(':')[0]}:" for path in known}
-    packages = {path.partition(":")[0].rsplit(".", depth)[0] for path in known for depth in range(1, 4)}
-    known |= {f"{package}:" for package in packages}
-    return sorted({f"{module}:{name}" for module, names in modules.items() for name in ("", *names)} - known)
+def find_unlisted_reexports(module, source):
+    """Return the names that a module imports from sparkdl, but neither uses nor has in docs/api.toml."""
+    nodes = list(ast.walk(ast.parse(source)))
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and node.module.startswith("sparkdl")]
+    names = {alias.asname or alias.name for node in imports for alias in node.names}
+    names -= {node.id for node in nodes if isinstance(node, ast.Name)}
+    return sorted(name for name in names - {*list_documented_names(module)} if f"{module}.{name}" not in MODULES)
 
 
 def find_unlisted_uses(text):
     """Return the sparkdl names that a guide imports, writes with their package or mentions as code, if not listed."""
-    packages = [".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("sparkdl/**/__init__.py")]
-    packages = [package for package in packages if "._" not in package]
-    exports = {
-        (package, name) for package in packages for name in vars(importlib.import_module(package)).get("__all__", ())
-    }
+    defined = {name for source in MODULES.values() for name in re.findall(r"(?m)^(?:class|def) (\w+)", source)}
     uses = set(re.findall(r"\b(sparkdl(?:\.[a-z_]+)*)\.(\w+)", text))
+    uses |= {(f"sparkdl.{package}", name) for package, name in re.findall(r"(?<![\w./])(nn|optim)\.(\w+)", text)}
+    uses = {(module, name) for module, name in uses if module in MODULES and name in defined}
     for module, names in re.findall(r"from (sparkdl[\w.]*) import (\([^)]*|[\w, ]+)", text):
         uses |= {(module, name) for name in re.findall(r"\w+", re.sub(r" as \w+", "", names))}
-    qualified = set(re.findall(r"(?<![\w./])(\w+)\.(\w+)", text))
-    for package, name in exports:
-        if (package.rpartition(".")[2], name) in qualified:
-            uses.add((package, name))
-    listed = [pkgutil.resolve_name(path) for path in LISTED]
-    unlisted = set()
-    for module, name in uses:
-        try:
-            obj = pkgutil.resolve_name(f"{module}.{name}")
-        except (AttributeError, ImportError):  # a file name or a placeholder
-            continue
-        is_member = not inspect.ismodule(pkgutil.resolve_name(module))
-        if not (inspect.ismodule(obj) or is_member or name.startswith("__") or any(obj is other for other in listed)):
-            unlisted.add(f"{module}.{name}")
-    classes = set(re.findall(r"`([A-Z][a-z]\w*)[`(.]", text)) & {name for _, name in exports}
+    unlisted = {f"{module}.{name}" for module, name in uses if f"{module}:{name}" not in LISTED} - MODULES.keys()
+    classes = set(re.findall(r"`([A-Z][a-z]\w*)[`(.]", text)) & defined
     return sorted(unlisted | classes - {path.partition(":")[2] for path in LISTED})
 
 
-def test_listed_names_are_exported_and_listed_once():
+def test_listed_names_exist_and_are_listed_once():
     assert len(LISTED) == len(set(LISTED))
     for path in LISTED:
-        module, _, name = path.partition(":")
-        assert name in importlib.import_module(module).__all__, path
+        pkgutil.resolve_name(path)
+
+
+def test_each_module_exports_exactly_its_listed_names():
+    matches = {module: re.search(r"(?ms)^__all__\b.*?= (\[.*?\])", source) for module, source in MODULES.items()}
+    exported = {module: sorted(ast.literal_eval(match[1])) for module, match in matches.items() if match}
+    assert exported == {module: list_documented_names(module) for module in {path.partition(":")[0] for path in LISTED}}
+
+
+def test_packages_reexport_only_listed_names():
+    packages = [".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("sparkdl/**/__init__.py")]
+    found = [f"{package}:{name}" for package in packages for name in find_unlisted_reexports(package, MODULES[package])]
+    assert found == [], "Import these from the modules that define them, or list them in docs/api.toml."
+
+
+def test_unlisted_reexports_are_detected():
+    source = "from sparkdl.nn import zoo\nfrom sparkdl.nn.helpers import Dense, Novel, helper\nhelper()"
+    assert find_unlisted_reexports("sparkdl.nn", source) == ["Novel"]
 
 
 def test_internal_members_belong_to_listed_classes():
     members = {name for path in LISTED for name in dir(pkgutil.resolve_name(path))}
     assert set(API["internal"]["members"]) <= members
-
-
-def test_every_new_public_name_is_listed():
-    assert find_unlisted_exports(read_public_modules()) == [], "Make these private, or list them in docs/api.toml."
-
-
-def test_new_public_names_are_detected():
-    modules = {"sparkdl.nn": ["Dense", "has_affine_output", "Novel"], "sparkdl.nn.helpers": []}
-    assert find_unlisted_exports(modules) == ["sparkdl.nn.helpers:", "sparkdl.nn:Novel"]
 
 
 def test_guides_use_only_listed_names():
@@ -118,7 +91,7 @@ def test_guides_use_only_listed_names():
 @pytest.mark.parametrize(
     ("text", "unlisted"),
     [
-        ("`nn.Dense(3)`, `sparkdl.train.Callback`, `sparkdl.TrainedModel.save`, sparkdl.zip, `sparkdl.nn`", []),
+        ("`nn.Dense(3)`, `sparkdl.train.History`, `sparkdl.TrainedModel.save`, sparkdl.zip, `sparkdl.nn`", []),
         ("from sparkdl.nn import Dense, unwrap_loss", ["sparkdl.nn.unwrap_loss"]),
         ("`nn.unwrap_loss(loss)`", ["sparkdl.nn.unwrap_loss"]),
         ("`sparkdl.data.LabelMap`", ["sparkdl.data.LabelMap"]),

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from sparkdl.codec.location import ConfigLocation
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
-from sparkdl.comm.measure import save_link_costs
 from sparkdl.config import Config, from_dict, load, to_dict
 from sparkdl.config.choices import NETWORKS, SCHEMA
 from sparkdl.config.load import load_network_speeds
@@ -731,14 +730,23 @@ def test_wrong_type_loads_or_raises_config_error(tables: dict[str, Any]) -> None
     assert {f.name for f in fields(Config)} == {*tables, *HISTORY_TASKS}
 
 
-@pytest.mark.parametrize("name", ["links.toml", "links.json"])
-def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
-    between, within = LinkCost(40e-6, 1e-9, 2e-10), LinkCost(3e-6, 1e-10, 2e-10)
-    for inner in (None, within):
-        save_link_costs(tmp_path / name, between, inner)
-        found = load_network_speeds(tmp_path / name)
-        assert found.between.link_cost_model == pytest.approx(between, rel=1e-5)
-        assert (found.within and found.within.link_cost_model) == (inner and pytest.approx(inner, rel=1e-5))
+@pytest.mark.parametrize(
+    ("name", "text", "within"),
+    [
+        ("links.toml", "format_version = 1\n[between]\nalpha_us = 40\ngbit_s = 8\ngamma = 2e-10", None),
+        (
+            "links.json",
+            '{"format_version": 1, "between": {"alpha_us": 40, "gbit_s": 8, "gamma": 2e-10}, '
+            '"within": {"alpha_us": 3, "gbit_s": 80, "gamma": 2e-10}}',
+            LinkCost(3e-6, 1e-10, 2e-10),
+        ),
+    ],
+)
+def test_link_files_are_read(tmp_path: Path, name: str, text: str, within: LinkCost | None) -> None:
+    (tmp_path / name).write_text(text)
+    found = load_network_speeds(tmp_path / name)
+    assert found.between.link_cost_model == pytest.approx(LinkCost(40e-6, 1e-9, 2e-10), rel=1e-5)
+    assert (found.within and found.within.link_cost_model) == (within and pytest.approx(within, rel=1e-5))
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,6 @@
 """Every file in examples/ uses only the documented API, and is listed in the folder's index."""
 
 import ast
-import inspect
-import pkgutil
 
 import pytest
 
@@ -12,6 +10,10 @@ from tests.support.spark_processes import ROOT
 
 pytestmark = pytest.mark.long
 
+MODULES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+    for path in (ROOT / "sparkdl").rglob("*.py")
+}
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 API = tomllib.loads((ROOT / "docs/api.toml").read_text(encoding="utf-8"))
 LISTED = {
@@ -55,7 +57,7 @@ def find_undocumented_names(source):
     def is_documented(path):
         if any(map(is_private, path.split("."))) or path.endswith("*"):
             return False
-        return path in LISTED or path.rpartition(".")[0] in LISTED or inspect.ismodule(pkgutil.resolve_name(path))
+        return path in LISTED or path.rpartition(".")[0] in LISTED or path in MODULES
 
     return sorted(private | {path for path in paths if path.split(".")[0] == "sparkdl" and not is_documented(path)})
 
