@@ -19,9 +19,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import sparkdl
-from sparkdl import nn, optim
+from sparkdl import Callback, nn, optim
 from sparkdl.strategies import TreeAggregate
-from sparkdl.train import Callback
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "releases"
 # The commits of the releases, oldest first.
@@ -301,14 +300,15 @@ def score_mlflow_model(path):
 
 
 def search(folder, on_trial=None):
-    from sparkdl import samplers, tuning
+    from sparkdl import tuning
+    from sparkdl.tuning import GridSearch
 
     return tuning.search(
         make_rows(),
         nn.Dense(2),
         sparkdl.DataSpec(("a", "b"), "label", valid_fraction=0.25),
         {"optimizer.lr": [0.003, 0.01, 0.03, 0.1]},
-        sampler=samplers.GridSearch(),
+        sampler=GridSearch(),
         training=sparkdl.Training(epochs=2, dtype="float64"),
         slots=1,
         folder=str(folder),
