@@ -8,15 +8,13 @@ from sparkdl.nn.summary import summary
 
 if TYPE_CHECKING:
     from sparkdl._typing import Array, Shape
-    from sparkdl.inputs import Input, Inputs
-    from sparkdl.nn import initializers
+    from sparkdl.inputs import Input
     from sparkdl.nn._autodiff.layers import apply_layer
     from sparkdl.nn._autodiff.traced import stop_gradient
-    from sparkdl.nn.codec import decode_layer, decode_loss, encode
     from sparkdl.nn.containers.checkpointed import Checkpointed
     from sparkdl.nn.containers.graph import Graph, Node
     from sparkdl.nn.containers.operator_graph import OperatorGraph
-    from sparkdl.nn.containers.sequential import Concat, Container, NamedSublayer, Residual, Sequential
+    from sparkdl.nn.containers.sequential import Concat, Container, Residual, Sequential
     from sparkdl.nn.cost import Cost
     from sparkdl.nn.gradients import Grads
     from sparkdl.nn.initializers import (
@@ -34,16 +32,7 @@ if TYPE_CHECKING:
         Signs,
         Zeros,
     )
-    from sparkdl.nn.layer import (
-        CommunicationHooks,
-        Ctx,
-        Initializer,
-        Layer,
-        Params,
-        ParamSpec,
-        SpanProfiler,
-        config_name_of,
-    )
+    from sparkdl.nn.layer import CommunicationHooks, Ctx, Layer, Params, ParamSpec
     from sparkdl.nn.layers.activation import (
         ELU,
         GELU,
@@ -94,7 +83,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.layers.text_readers import PairEncoder, WordEncoder
     from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens, MarkSteps
     from sparkdl.nn.layers.transformer import TransformerBlock
-    from sparkdl.nn.layout import Layout, ParameterSegment
+    from sparkdl.nn.layout import Layout
     from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
     from sparkdl.nn.losses.contrastive import InBatchContrastive
     from sparkdl.nn.losses.focal import Focal
@@ -105,22 +94,15 @@ if TYPE_CHECKING:
     from sparkdl.nn.losses.pixels import PerPixel, PerStep
     from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
     from sparkdl.nn.losses.sampled_softmax import SampledSoftmax
-    from sparkdl.nn.losses.standardized import (
-        AsinhScaled,
-        Standardized,
-        adapt_to_target_scale,
-        has_affine_output,
-        unwrap_loss,
-    )
+    from sparkdl.nn.losses.standardized import AsinhScaled, Standardized
     from sparkdl.nn.losses.token_mean import TokenMean
     from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
     from sparkdl.nn.model import BatchLossTotals, Model
-    from sparkdl.nn.summary import format_parameter_table
     from sparkdl.nn.testing import check_layer, check_loss
     from sparkdl.nn.torch.importing import from_torch
     from sparkdl.nn.transforms.fold import fuse_for_inference
     from sparkdl.nn.transforms.torchvision import from_torchvision
-    from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, unfreeze
+    from sparkdl.nn.transforms.transfer import copy_matching_weights, freeze, replace_head, unfreeze
 
 export_lazily(__name__, build_attribute_error)
 
@@ -187,9 +169,7 @@ __all__ = [
     "Huber",
     "ImageEncoder",
     "InBatchContrastive",
-    "Initializer",
     "Input",
-    "Inputs",
     "Joint",
     "KLDivergence",
     "Layer",
@@ -214,7 +194,6 @@ __all__ = [
     "Members",
     "Model",
     "MultiHeadAttention",
-    "NamedSublayer",
     "NextItem",
     "Node",
     "Ones",
@@ -226,7 +205,6 @@ __all__ = [
     "PairEncoder",
     "ParamSpec",
     "Parameter",
-    "ParameterSegment",
     "Params",
     "PerPixel",
     "PerStep",
@@ -253,7 +231,6 @@ __all__ = [
     "Softmax",
     "SoftmaxCrossEntropy",
     "Softplus",
-    "SpanProfiler",
     "Standardized",
     "TableEmbedding",
     "Take",
@@ -266,29 +243,19 @@ __all__ = [
     "Tweedie",
     "UpSample2D",
     "VisionTransformer",
-    "WeightLoadReport",
     "WordEncoder",
     "ZeroPad2D",
     "Zeros",
-    "adapt_to_target_scale",
     "apply_layer",
     "check_layer",
     "check_loss",
-    "config_name_of",
     "copy_matching_weights",
-    "decode_layer",
-    "decode_loss",
-    "encode",
-    "format_parameter_table",
     "freeze",
     "from_torch",
     "from_torchvision",
     "fuse_for_inference",
-    "has_affine_output",
-    "initializers",
     "replace_head",
     "stop_gradient",
     "summary",
     "unfreeze",
-    "unwrap_loss",
 ]
