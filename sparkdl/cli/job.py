@@ -87,9 +87,9 @@ def format_config(config: Config) -> str:
     return "\n".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
 
 
-def format_layer_summary(task: FitSpec, parameters: bool = False) -> str:
+def format_layer_summary(fit_spec: FitSpec, parameters: bool = False) -> str:
     """Format the layer summary and, if `parameters` is true, the list of parameter arrays."""
-    return summary(task.model) + (f"\n\n{format_parameter_table(task.model)}" if parameters else "")
+    return summary(fit_spec.model) + (f"\n\n{format_parameter_table(fit_spec.model)}" if parameters else "")
 
 
 @use_stop_request()
@@ -125,11 +125,11 @@ def train(
     progress = Progress()
     progress._shows_outcome = False
 
-    def before_first_step(task: FitSpec) -> None:
+    def before_first_step(fit_spec: FitSpec) -> None:
         if output.model is not None:
-            check_model_can_be_saved(task, output.model)
+            check_model_can_be_saved(fit_spec, output.model)
         if on_start is not None:
-            on_start(task)
+            on_start(fit_spec)
 
     model = fit_from_config(
         config,

@@ -89,12 +89,12 @@ def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str 
     return is_occupied_by_non_model(path, own)
 
 
-def check_model_can_be_saved(task: FitSpec, path: str) -> None:
+def check_model_can_be_saved(fit_spec: FitSpec, path: str) -> None:
     """Raise ConfigError before training if the network cannot be serialized or the disk is too full."""
     with reraise_as(ConfigError, "output.model", ValueError):
-        for part in (task.model.net, task.model.loss):
+        for part in (fit_spec.model.net, fit_spec.model.loss):
             encode(part)
-    size = task.model.layout.size * np.dtype(task.training.dtype).itemsize
+    size = fit_spec.model.layout.size * np.dtype(fit_spec.training.dtype).itemsize
     if (room := resolve_filesystem(path).room(path)) < size:
         raise ConfigError(
             f"output.model: the model takes {size / 1e6:,.1f} MB, but {path} has {room / 1e6:,.1f} MB free. "

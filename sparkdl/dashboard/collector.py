@@ -110,9 +110,9 @@ class Collector(Callback):
         return self._ended is not None
 
     @_log_and_suppress_errors
-    def record_fit_metadata(self, task: FitSpec, settings: Mapping[str, Any]) -> None:
+    def record_fit_metadata(self, fit_spec: FitSpec, settings: Mapping[str, Any]) -> None:
         """Record the network, data and hyperparameters of the fit."""
-        self._about = describe_fit(task.model, task.info, settings)
+        self._about = describe_fit(fit_spec.model, fit_spec.info, settings)
 
     def record_outcome(self, outcome: Mapping[str, Any], *, stop_reason: str | None = None) -> None:
         """Record the saved epoch, its metrics and the verdict of the finished fit."""

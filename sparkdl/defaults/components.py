@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults, is_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import Loss, SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.config import Training
 
-SOURCE = Source("general defaults of networks", __name__)
+SOURCE = SettingSource("general defaults of networks", __name__)
 
 
 class PlainDefaults(NamedTuple):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.version_choice import SUPPORT
 from sparkdl.optim import Muon
 from sparkdl.strategies import Strategy
@@ -16,7 +16,7 @@ from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import FitSpec, StopAtValue, TimeBudget
 from sparkdl.train.config import Training
 
-SOURCE = Source("not supported by the strategy", __name__)
+SOURCE = SettingSource("not supported by the strategy", __name__)
 
 
 class Constraints(NamedTuple):

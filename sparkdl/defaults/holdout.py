@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 
-SOURCE = Source("fewer validation rows on large data", __name__)
+SOURCE = SettingSource("fewer validation rows on large data", __name__)
 
 
 class Holdout(NamedTuple):

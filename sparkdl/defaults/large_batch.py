@@ -15,7 +15,7 @@ from typing import NamedTuple
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
@@ -25,7 +25,7 @@ from sparkdl.optim.rule import Rule
 from sparkdl.train.config import Training
 
 MANY_ROWS = 100_000
-SOURCE = Source(f"large batches above {MANY_ROWS:,} rows", __name__)
+SOURCE = SettingSource(f"large batches above {MANY_ROWS:,} rows", __name__)
 MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
 BAGS = "*_bag/E"  # the tables of all embedding bags
 BAG_BATCH = 128  # at which their rate is tuned
@@ -76,7 +76,7 @@ class BatchRule(NamedTuple):
     ema_decay: float | None = None
     max_ema_batch: int = 0
     keeps_schedule: bool = False
-    source: Source = SOURCE
+    source: SettingSource = SOURCE
 
 
 def scale_to_large_batches(

@@ -9,11 +9,11 @@ import math
 from typing import Any, Literal, NamedTuple
 
 from sparkdl.defaults.omissions import apply_default, is_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 
-SOURCE = Source("local steps, by replicas and updates", __name__)
-BATCH_SOURCE = Source("a useful batch for each replica", __name__)
+SOURCE = SettingSource("local steps, by replicas and updates", __name__)
+BATCH_SOURCE = SettingSource("a useful batch for each replica", __name__)
 EXACT_BITS = 32
 
 

@@ -20,7 +20,7 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BETA2, EMBEDDINGS, MANY_ROWS, WARM_UP_FRACTION
 from sparkdl.defaults.omissions import apply_default, apply_defaults, is_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Embedding, Model
@@ -33,7 +33,7 @@ from sparkdl.train.callbacks.overfitting import UndoOverfitting
 from sparkdl.train.config import Training
 from sparkdl.train.matrices import bind_to_model
 
-SOURCE = Source("the recipe of deep networks", __name__)
+SOURCE = SettingSource("the recipe of deep networks", __name__)
 MIN_BATCH = 32
 MAX_DEPTH = 20  # deeper networks have shortcuts
 MIN_RATE_SHARE = 0.3  # on few rows

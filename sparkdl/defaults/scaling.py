@@ -12,14 +12,14 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.input_profile import FAR_STD, Scales
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Affine, BatchNorm, Embedding, EmbeddingBag, LayerNorm, Model, OperatorGraph
 from sparkdl.nn.containers.sequential import Container, iter_layers
 from sparkdl.nn.layers.elementwise import Clip, Elementwise, Power
 from sparkdl.nn.operators.program import iter_references
 from sparkdl.optim import SGD
 
-SOURCE = Source("unit scale, from a sample of the rows", __name__)
+SOURCE = SettingSource("unit scale, from a sample of the rows", __name__)
 MAX_NAMED = 5
 REARRANGING = {"reshape", "permute", "transpose", "expand", "slice", "select", "cat", "pad", "dropout"}
 

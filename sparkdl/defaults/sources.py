@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 
-class Source(NamedTuple):
+class SettingSource(NamedTuple):
     """The name under which a model reports a source, and for a rule the module that defines it."""
 
     name: str
@@ -19,11 +19,11 @@ class Decision(NamedTuple):
     `values` maps a section, such as "optimizer", to its object, or a dotted key to its value.
     """
 
-    source: Source
+    source: SettingSource
     values: Mapping[str, Any]
 
 
-USER = Source("user")
-DEFAULT = Source("default")
-STORED_MODEL = Source("stored model")
-CHECKPOINT = Source("checkpoint")
+USER = SettingSource("user")
+DEFAULT = SettingSource("default")
+STORED_MODEL = SettingSource("stored model")
+CHECKPOINT = SettingSource("checkpoint")

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults, is_omitted, list_lost_omissions, list_omitted
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import NEWEST_VERSION, VersionTable, get_requested_version
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits, is_built_in
@@ -17,7 +17,7 @@ from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 
-SOURCE = Source("the newest version that suits the strategy", __name__)
+SOURCE = SettingSource("the newest version that suits the strategy", __name__)
 VERSION_KEY = "data.defaults_version"
 SMALL_BATCH_VERSION = 3  # the last one without large batches and bagging
 

@@ -27,7 +27,7 @@ def simulate_batch_sizes(
     conditions: ClusterProfile,
     strategy_name: str,
     config: Config,
-    task: FitSpec,
+    fit_spec: FitSpec,
     workers: Sequence[int],
     samples: int,
 ) -> Iterator[BatchSizeEstimate]:
@@ -35,9 +35,9 @@ def simulate_batch_sizes(
 
     Multiples that leave fewer than two batches per epoch are skipped.
     """
-    base = task.training.batch_size
+    base = fit_spec.training.batch_size
     for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
-        larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
+        larger = replace(fit_spec, training=replace(fit_spec.training, batch_size=size, steps_per_epoch=None))
         rows = list(simulate_worker_counts(conditions, strategy_name, config, larger, workers))
         row = pick_fewest_workers_near_best_speed(rows)
         yield BatchSizeEstimate(size, row.workers, samples / row.samples_per_s)

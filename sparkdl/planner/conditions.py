@@ -40,7 +40,7 @@ class ClusterProfile(NamedTuple):
     memory_bytes: int | None = None
 
 
-def build_cluster_profile_from_config(config: Config, task: FitSpec) -> ClusterProfile:
+def build_cluster_profile_from_config(config: Config, fit_spec: FitSpec) -> ClusterProfile:
     """Describe a cluster's network and compute speed from the [simulate] configuration section.
 
     If the section gives no compute time, that time is measured on this machine.
@@ -50,8 +50,8 @@ def build_cluster_profile_from_config(config: Config, task: FitSpec) -> ClusterP
     links = (
         MeasuredNetworkSpeeds(settings.link) if settings.link_file is None else load_network_speeds(settings.link_file)
     )
-    task = resolve_embedding_updates(task, config.strategy)
-    measured = cache(lambda: interpolate_step_times(measure_step_time_by_batch_size(task)))
+    fit_spec = resolve_embedding_updates(fit_spec, config.strategy)
+    measured = cache(lambda: interpolate_step_times(measure_step_time_by_batch_size(fit_spec)))
     steps = "configured compute time" if given else "compute time measured on this machine"
     source = f"{steps}, network speed from [simulate]"
     return ClusterProfile(lambda rows: StepTime(given) if given else measured()(rows), links, settings.per_host, source)

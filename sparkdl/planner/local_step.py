@@ -39,10 +39,10 @@ MIN_TOTAL_S = 0.2
 MAX_TOTAL_S = 2.0
 
 
-def estimate_worker_bytes(task: FitSpec, parameters: int) -> int:
+def estimate_worker_bytes(fit_spec: FitSpec, parameters: int) -> int:
     """Estimate a worker's memory for this many parameters, with gradients, optimizer state and overhead."""
-    vectors = count_worker_vectors(task) + 1  # a buffer for communication
-    return BASE_BYTES + vectors * parameters * np.dtype(task.training.dtype).itemsize
+    vectors = count_worker_vectors(fit_spec) + 1  # a buffer for communication
+    return BASE_BYTES + vectors * parameters * np.dtype(fit_spec.training.dtype).itemsize
 
 
 class StepTime(NamedTuple):
@@ -64,7 +64,7 @@ class StepTime(NamedTuple):
         return StepTime(share * self.gradient_s, self.update_s, {name: share * s for name, s in self.layers.items()})
 
 
-def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
+def measure_step_time(fit_spec: FitSpec, batch_size: int) -> StepTime:
     """Measure one worker's median time for a training step with a batch of `batch_size` samples.
 
     The time includes batching and metrics. A sparse update covers the embedding rows of a global batch.
@@ -72,18 +72,20 @@ def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
     Raises:
         ConfigError: If the network does not accept random inputs.
     """
-    count = batch_size * task.training.accumulate
-    working = estimate_working_set(task, task.training.batch_size * task.training.accumulate)
-    training = replace(task.training, batch_size=batch_size, steps_per_epoch=None, virtual_workers=None, profile=True)
-    info = replace(task.info, train_counts=(count,), valid_counts=(0,))
-    inert = replace(cast(Any, task.optimizer), lr=TINY_LR)  # random targets must not drive the weights to infinity
-    task = replace(task, optimizer=inert, training=replace(training, on_nonfinite="skip"), info=info)
-    layout = task.model.layout
+    count = batch_size * fit_spec.training.accumulate
+    working = estimate_working_set(fit_spec, fit_spec.training.batch_size * fit_spec.training.accumulate)
+    training = replace(
+        fit_spec.training, batch_size=batch_size, steps_per_epoch=None, virtual_workers=None, profile=True
+    )
+    info = replace(fit_spec.info, train_counts=(count,), valid_counts=(0,))
+    inert = replace(cast(Any, fit_spec.optimizer), lr=TINY_LR)  # random targets must not drive the weights to infinity
+    fit_spec = replace(fit_spec, optimizer=inert, training=replace(training, on_nonfinite="skip"), info=info)
+    layout = fit_spec.model.layout
     rng = np.random.default_rng(0)
-    run = TrainState(task.model.init(rng, np.dtype(training.dtype)), schedule_state=task.schedule.init())
-    run.opt_state = task.optimizer.init(run.params[: layout.num_trainable])
-    reader = _SyntheticShardReader(task, rng)
-    if task.sparse_embeddings is None:  # a batch that exceeds the global one may need dense updates
+    run = TrainState(fit_spec.model.init(rng, np.dtype(training.dtype)), schedule_state=fit_spec.schedule.init())
+    run.opt_state = fit_spec.optimizer.init(run.params[: layout.num_trainable])
+    reader = _SyntheticShardReader(fit_spec, rng)
+    if fit_spec.sparse_embeddings is None:  # a batch that exceeds the global one may need dense updates
         working = None
     elif working is not None:
         working = working.union_with_rows([working.tables.find_used_rows([reader.x])])
@@ -91,7 +93,7 @@ def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
     profile = Profile()
     laps = list[tuple[float, float]]()
     start = time.perf_counter()
-    worker = ShardWorker(task, reader)
+    worker = ShardWorker(fit_spec, reader)
     try:
         while _needs_more_timing_samples(len(laps), time.perf_counter() - start):
             worker.rows.get_minibatch_indices(len(laps), 0)  # keep the per-epoch shuffle out of the timing
@@ -102,7 +104,7 @@ def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
                 params = working.gather_from_full_vector(params)
             part = worker.gradient(params, len(laps), 0, sums, working)
             computed = time.perf_counter()
-            StepGradient(sums, working, params).apply(task, run)
+            StepGradient(sums, working, params).apply(fit_spec, run)
             laps.append((computed - began, time.perf_counter() - computed))
             if len(laps) == 1:  # the warm-up step may have compiled kernels
                 start = time.perf_counter()
@@ -120,11 +122,11 @@ def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
     return StepTime(gradient_s, update_s, _split_time_by_layer(profile, gradient_s))
 
 
-def measure_step_time_by_layer(task: FitSpec, batch_size: int) -> StepTime:
+def measure_step_time_by_layer(fit_spec: FitSpec, batch_size: int) -> StepTime:
     """Time a training step one layer at a time, for a `Sequential` model that does not fit in memory."""
-    model = task.model
+    model = fit_spec.model
     rng = np.random.default_rng(0)
-    dtype = np.dtype(task.training.dtype)
+    dtype = np.dtype(fit_spec.training.dtype)
     ctx = Ctx(train=True, rng=rng)
     seconds = dict[str, float]()
     update_s = 0.0
@@ -133,7 +135,7 @@ def measure_step_time_by_layer(task: FitSpec, batch_size: int) -> StepTime:
         layout = Layout(layer.declare_params(in_shape))
         params = layout.init(rng, dtype)
         trainable = params[: layout.num_trainable]
-        state = task.optimizer.init(params[: layout.num_trainable])
+        state = fit_spec.optimizer.init(params[: layout.num_trainable])
         x = rng.integers(0, 2, (batch_size, *in_shape)).astype(dtype)
         for _ in range(2):  # the first pass is a warm-up
             began = time.perf_counter()
@@ -143,31 +145,33 @@ def measure_step_time_by_layer(task: FitSpec, batch_size: int) -> StepTime:
             layer.backward(layout.view_by_layer(params), cache, y, gradients, ctx)
             zero_untouched_gradients(gradients)
             computed = time.perf_counter()
-            task.optimizer.step(trainable, grad[: trainable.size], state, task.optimizer.lr, layout.trainable_segments)
+            fit_spec.optimizer.step(
+                trainable, grad[: trainable.size], state, fit_spec.optimizer.lr, layout.trainable_segments
+            )
             ended = time.perf_counter()
-        seconds[name] = task.training.accumulate * (computed - began)
+        seconds[name] = fit_spec.training.accumulate * (computed - began)
         update_s += ended - computed
     return StepTime(sum(seconds.values()), update_s, seconds)
 
 
 def measure_step_time_by_batch_size(
-    task: FitSpec, measure: Callable[[FitSpec, int], StepTime] = measure_step_time
+    fit_spec: FitSpec, measure: Callable[[FitSpec, int], StepTime] = measure_step_time
 ) -> dict[int, StepTime]:
     """Measure the local step time for batch sizes 1, 2, 4, ... up to the global batch size.
 
     Background load can slow a machine for seconds, so the sizes are measured in interleaved rounds and the median is
     used.
     """
-    largest = task.training.batch_size
+    largest = fit_spec.training.batch_size
     sizes = [1]
     while sizes[-1] < largest:
         sizes.append(min(2 * sizes[-1], largest))
-    measure(task, 1)  # keep most kernel compilation out of the time budget
+    measure(fit_spec, 1)  # keep most kernel compilation out of the time budget
     timings = dict[int, list[StepTime]]()
     started = time.perf_counter()
     for _ in range(ROUNDS):
         for rows in sizes:
-            step = measure(task, rows)
+            step = measure(fit_spec, rows)
             timings.setdefault(rows, []).append(step)
             if step.gradient_s > MAX_STEP_S:
                 break
@@ -224,12 +228,12 @@ def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float
 class _SyntheticShardReader(ShardReader):
     """A source of random training batches for benchmarks."""
 
-    def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
-        rows = task.info.train_rows
+    def __init__(self, fit_spec: FitSpec, rng: np.random.Generator) -> None:
+        rows = fit_spec.info.train_rows
         empty_piece = ShardFileInfo("", 0, 0, 0)
-        super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
-        x, self._y = get_task(task.info, task.model.loss).draw_examples(rng, task.model, task.info)
-        self.x = x if x.dtype.hasobject else x.astype(task.training.dtype)
+        super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), fit_spec.info)
+        x, self._y = get_task(fit_spec.info, fit_spec.model.loss).draw_examples(rng, fit_spec.model, fit_spec.info)
+        self.x = x if x.dtype.hasobject else x.astype(fit_spec.training.dtype)
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         return self.x.take(index, axis=0), self._y.take(index, axis=0), None

@@ -249,42 +249,44 @@ def plan(
     fit = _describe_fit(config, source, valid)
     if not fit.shard_bytes and config.data.synthetic is None and not config.training.settings.steps_per_epoch:
         fit = fit._replace(info=replace(fit.info, train_counts=(_count_training_rows(config.data.spec, source),)))
-    task = fit.build_task()
+    fit_spec = fit.build_task()
     conditions = (
-        build_cluster_profile_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
+        build_cluster_profile_from_config(config, fit_spec)
+        if spark is None
+        else measure_cluster(spark, config, fit_spec)
     )
-    sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
+    sizes = _choose_worker_counts(fit_spec, workers, conditions.slots or 1)
     planned = None if config.simulate.compute_s else _plan_as_fit(fit, config, source, max(sizes))
     if planned is not None and not workers:
         sizes = sorted({*sizes, planned.workers})
     memory_bytes = _get_worker_memory_limit(conditions, config.strategy)
     rows = dict[str, list[ScalingEstimate]]()
-    strategies = _supported_strategies(config.strategy, task, config.training.settings)
-    if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
+    strategies = _supported_strategies(config.strategy, fit_spec, config.training.settings)
+    if estimate_worker_bytes(fit_spec, fit_spec.model.layout.size) <= memory_bytes:
         for name, mode in strategies.items():
-            rows[name] = list(simulate_worker_counts(conditions, name, replace(config, strategy=mode), task, sizes))
+            rows[name] = list(simulate_worker_counts(conditions, name, replace(config, strategy=mode), fit_spec, sizes))
     parts = list[PipelineSplitEstimate]()
     if not rows or isinstance(config.strategy, ModelParallel):
-        parts = list(simulate_pipeline_splits(conditions, config, task, sizes))
+        parts = list(simulate_pipeline_splits(conditions, config, fit_spec, sizes))
     if parts:
         rows[MODE] = [part.row for part in parts]
     if all(row.workers > (conditions.slots or row.workers) for each in rows.values() for row in each):
-        raise ConfigError(_explain_memory_shortage(task, memory_bytes, conditions.slots, parts))
+        raise ConfigError(_explain_memory_shortage(fit_spec, memory_bytes, conditions.slots, parts))
     bottlenecks = find_bottlenecks(rows, fixed_global_batch=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
     progress = {
-        name: [_discount_epochs(row, strategies.get(name), task, conditions.per_host) for row in each]
+        name: [_discount_epochs(row, strategies.get(name), fit_spec, conditions.per_host) for row in each]
         for name, each in rows.items()
     }
     chosen, best = _recommend_strategy_and_workers(progress, conditions.slots)
-    samples = _count_samples(config, task)
+    samples = _count_samples(config, fit_spec)
     if planned is not None:
-        chosen, best = _prefer_plan_of_fit(planned, progress, (chosen, best), samples * task.training.epochs)
+        chosen, best = _prefer_plan_of_fit(planned, progress, (chosen, best), samples * fit_spec.training.epochs)
     batches = list[batch_planning.BatchSizeEstimate]()
     if chosen != MODE and not config.simulate.compute_s:  # a fixed compute time cannot be scaled to larger batches
         recommended = replace(config, strategy=strategies[chosen])
         usable = [size for size in sizes if size <= (conditions.slots or size)]
-        batches = list(batch_planning.simulate_batch_sizes(conditions, chosen, recommended, task, usable, samples))
+        batches = list(batch_planning.simulate_batch_sizes(conditions, chosen, recommended, fit_spec, usable, samples))
     summary = "" if planned is None else str(planned)
     candidates = planned.finisher.jobs if planned is not None and planned.finisher.selects else 0
     return TrainingPlan(
@@ -302,12 +304,14 @@ def plan(
     )
 
 
-def _discount_epochs(row: ScalingEstimate, strategy: Strategy | None, task: FitSpec, per_host: int) -> ScalingEstimate:
+def _discount_epochs(
+    row: ScalingEstimate, strategy: Strategy | None, fit_spec: FitSpec, per_host: int
+) -> ScalingEstimate:
     """Divide the throughput by the factor on the epochs that local steps take by default."""
     count_replicas = get_traits(strategy).count_replicas
     if count_replicas is None:
         return row
-    grown = grow_batches(task, count_replicas(task, row.workers, math.ceil(row.workers / per_host)))
+    grown = grow_batches(fit_spec, count_replicas(fit_spec, row.workers, math.ceil(row.workers / per_host)))
     return row._replace(samples_per_s=row.samples_per_s / grown.local_steps.epoch_factor)
 
 
@@ -347,10 +351,10 @@ def _get_worker_memory_limit(conditions: ClusterProfile, strategy: Strategy) -> 
 
 
 def _explain_memory_shortage(
-    task: FitSpec, memory_bytes: float, slots: int | None, splits: Sequence[PipelineSplitEstimate]
+    fit_spec: FitSpec, memory_bytes: float, slots: int | None, splits: Sequence[PipelineSplitEstimate]
 ) -> str:
     """Build the error message for a model that no strategy can fit into the workers' memory."""
-    needed = estimate_worker_bytes(task, task.model.layout.size) - BASE_BYTES
+    needed = estimate_worker_bytes(fit_spec, fit_spec.model.layout.size) - BASE_BYTES
     available = max(0, memory_bytes - BASE_BYTES)
     fix = "No pipeline split fits either. Give each task more memory, or raise strategy.memory_gb if it is set."
     if splits:
@@ -361,7 +365,7 @@ def _explain_memory_shortage(
     )
 
 
-def _supported_strategies(configured: Strategy, task: FitSpec, given: Training) -> dict[str, Strategy]:
+def _supported_strategies(configured: Strategy, fit_spec: FitSpec, given: Training) -> dict[str, Strategy]:
     """Return the data-parallel strategies that are compatible with the training options, by name.
 
     The strategy that the user configured keeps its settings. The others use their defaults.
@@ -370,13 +374,13 @@ def _supported_strategies(configured: Strategy, task: FitSpec, given: Training) 
     for name in MODES:
         strategy = configured if type(configured) is STRATEGIES[name] else STRATEGIES[name]()
         with suppress(ConfigError):
-            training = drop_conflicting_defaults(task.training, given, strategy)
-            check_compatibility(strategy, training, optimizer=task.optimizer, net=task.model.net)
+            training = drop_conflicting_defaults(fit_spec.training, given, strategy)
+            check_compatibility(strategy, training, optimizer=fit_spec.optimizer, net=fit_spec.model.net)
             strategies[name] = strategy
     return strategies
 
 
-def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -> list[int]:
+def _choose_worker_counts(fit_spec: FitSpec, requested: Sequence[int], slots: int) -> list[int]:
     """Choose the worker counts to simulate, always including 1.
 
     Unless counts are requested, use the powers of two and the number of task slots.
@@ -384,7 +388,7 @@ def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -
     Counts above the batch size or `training.virtual_workers` are dropped.
     """
     largest = max(DEFAULT_MAX_WORKERS, slots)
-    useful = min(task.training.batch_size, task.training.virtual_workers or math.inf)
+    useful = min(fit_spec.training.batch_size, fit_spec.training.virtual_workers or math.inf)
     sizes = {1, *(requested or [slots, *(1 << k for k in range(largest.bit_length()))])}
     return sorted(size for size in sizes if size <= useful)
 
@@ -408,12 +412,12 @@ def _recommend_strategy_and_workers(
     return mode, batch_planning.pick_fewest_workers_near_best_speed(usable[mode]).workers
 
 
-def _count_samples(config: Config, task: FitSpec) -> int:
+def _count_samples(config: Config, fit_spec: FitSpec) -> int:
     """Count the training samples per epoch."""
-    training = task.training
+    training = fit_spec.training
     if training.steps_per_epoch:
         return training.steps_per_epoch * training.accumulate * training.batch_size
-    return config.data.synthetic or task.info.train_rows
+    return config.data.synthetic or fit_spec.info.train_rows
 
 
 def _count_training_rows(spec: DataSpec, source: Source) -> int:

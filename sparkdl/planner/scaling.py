@@ -71,13 +71,13 @@ def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Itera
         ConfigError: If the configuration is invalid or no count is feasible.
         DataError: If the data cannot be read.
     """
-    task = build_benchmark_fit_spec(config)
-    conditions = build_cluster_profile_from_config(config, task)
+    fit_spec = build_benchmark_fit_spec(config)
+    conditions = build_cluster_profile_from_config(config, fit_spec)
     rows = list[ScalingEstimate]()
     errors = dict[int, ConfigError]()
     for size in workers:
         try:
-            rows += simulate_worker_counts(conditions, name, config, task, [size])
+            rows += simulate_worker_counts(conditions, name, config, fit_spec, [size])
         except ConfigError as e:
             errors[size] = e
     if errors and not rows:
@@ -88,15 +88,15 @@ def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Itera
 
 
 def simulate_worker_counts(
-    conditions: ClusterProfile, name: str, config: Config, task: FitSpec, workers: Sequence[int]
+    conditions: ClusterProfile, name: str, config: Config, fit_spec: FitSpec, workers: Sequence[int]
 ) -> Iterator[ScalingEstimate]:
     """Simulate training with each worker count, and yield the predicted throughput and scaling efficiency.
 
     If `training.virtual_workers` is set, at most that many workers compute, and the others count as idle.
     """
     for size in workers:
-        busy = min(size, task.training.virtual_workers or size)
-        row = _simulate_worker_count(conditions, name, config, task, busy)
+        busy = min(size, fit_spec.training.virtual_workers or size)
+        row = _simulate_worker_count(conditions, name, config, fit_spec, busy)
         yield row._replace(workers=size, efficiency=row.efficiency * busy / size)
 
 
@@ -123,33 +123,33 @@ def format_scaling_table(rows: Sequence[ScalingEstimate]) -> str:
 
 
 def _simulate_worker_count(
-    conditions: ClusterProfile, label: str, config: Config, task: FitSpec, workers: int
+    conditions: ClusterProfile, label: str, config: Config, fit_spec: FitSpec, workers: int
 ) -> ScalingEstimate:
     settings = config.simulate
-    training = task.training
+    training = fit_spec.training
     batch = training.batch_size * training.accumulate
     worker_rows = float(settings.rows or batch / workers)
-    mode = _build_simulated_strategy(conditions, config.strategy, task, workers)
+    mode = _build_simulated_strategy(conditions, config.strategy, fit_spec, workers)
     parallel = config.strategy if isinstance(config.strategy, ModelParallel) and workers > 1 else None
     if parallel is not None:
-        parallel = parallel.resolve_stage_count(task, workers)
+        parallel = parallel.resolve_stage_count(fit_spec, workers)
         parallel.placement(workers)  # raises unless the workers form complete replicas
     if parallel is not None and parallel.num_stages == 1:
         parallel = None
     if parallel is not None:
-        mode = parallel.build_simulation(task, workers, worker_rows, {})
+        mode = parallel.build_simulation(fit_spec, workers, worker_rows, {})
     passes = (
         ComputePerUpdate(worker_rows) if settings.compute_s else mode.describe_compute_per_update(workers, worker_rows)
     )
     waits_for_longest_row = parallel is None and not get_traits(config.strategy).has_local_updates
-    if task.info.lengths is not None and waits_for_longest_row and not settings.compute_s:
-        longest_row = task.info.lengths.estimate_longest_row(round(worker_rows * workers))
+    if fit_spec.info.lengths is not None and waits_for_longest_row and not settings.compute_s:
+        longest_row = fit_spec.info.lengths.estimate_longest_row(round(worker_rows * workers))
         passes = passes._replace(rows=max(passes.rows, longest_row))
     step = conditions.step(_count_rows_per_microbatch(passes.rows, training.accumulate))
     if parallel is not None:
-        mode = parallel.build_simulation(task, workers, worker_rows, step.layers)
+        mode = parallel.build_simulation(fit_spec, workers, worker_rows, step.layers)
     seconds = _estimate_compute_time_per_update(step, passes)
-    report = _run_simulation(conditions, config, mode, task, workers, worker_rows, seconds)
+    report = _run_simulation(conditions, config, mode, fit_spec, workers, worker_rows, seconds)
     alone_rows = worker_rows
     alone_s = seconds
     if not settings.compute_s:
@@ -177,11 +177,11 @@ def _estimate_compute_time_per_update(step_time: StepTime, compute: ComputePerUp
 
 
 def _build_simulated_strategy(
-    conditions: ClusterProfile, strategy: Strategy, task: FitSpec, workers: int
+    conditions: ClusterProfile, strategy: Strategy, fit_spec: FitSpec, workers: int
 ) -> SimulatedStrategy:
     simulate_fit = get_traits(strategy).simulate
     with _explain_simulation_errors(workers):
-        mode = strategy.simulated(workers) if simulate_fit is None else simulate_fit(task, workers)
+        mode = strategy.simulated(workers) if simulate_fit is None else simulate_fit(fit_spec, workers)
     if conditions.job_s is not None and isinstance(mode, SimulatedDriverAggregation):
         return replace(mode, stage_s=conditions.job_s)
     return mode
@@ -195,21 +195,21 @@ def _run_simulation(
     conditions: ClusterProfile,
     config: Config,
     strategy: SimulatedStrategy,
-    task: FitSpec,
+    fit_spec: FitSpec,
     workers: int,
     worker_rows: float,
     compute_s: float,
 ) -> SimulationReport:
     settings = config.simulate
     samples = _count_samples_per_message(strategy, workers, worker_rows)
-    working = estimate_working_set(resolve_embedding_updates(task, config.strategy), samples)
-    layout = task.model.layout if working is None else working.layout
+    working = estimate_working_set(resolve_embedding_updates(fit_spec, config.strategy), samples)
+    layout = fit_spec.model.layout if working is None else working.layout
     if working is not None and isinstance(strategy, SimulatedAllReduce):
         strategy = replace(strategy, bucket_bytes=0.0)  # a sparse step does not overlap the backward pass
-    itemsize = np.dtype(task.training.dtype).itemsize
+    itemsize = np.dtype(fit_spec.training.dtype).itemsize
     links = conditions.links
     within = None if links.within is None else links.within.link_cost_model
-    slots = task.optimizer.init(np.zeros(1, np.float32))
+    slots = fit_spec.optimizer.init(np.zeros(1, np.float32))
     with _explain_simulation_errors(workers):
         return simulate(
             strategy,

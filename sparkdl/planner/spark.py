@@ -29,7 +29,7 @@ JOBS = 10  # empty jobs used to measure Spark's overhead
 DOCTOR = "Run `sparkdl doctor` on the cluster for a diagnosis"
 
 
-def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> ClusterProfile:
+def measure_cluster(spark: SparkSession, config: Config, fit_spec: FitSpec) -> ClusterProfile:
     """Measure a cluster's compute and network speed, with as many Spark tasks as can start concurrently.
 
     If the cluster has one host, the network speed between hosts is taken from the [simulate] section.
@@ -61,8 +61,8 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     facts = inspect_executors(context, tasks)
     memory = find_min_task_memory(facts, get_task_memory_limit(context))
     memory_bytes = None if memory is None else memory[0]
-    task = resolve_embedding_updates(task, config.strategy)
-    measure = partial(_measure_step_times_in_task, _choose_timing_method(task, memory_bytes), task)
+    fit_spec = resolve_embedding_updates(fit_spec, config.strategy)
+    measure = partial(_measure_step_times_in_task, _choose_timing_method(fit_spec, memory_bytes), fit_spec)
     steps = run_in_spark_tasks(context, measure, tasks)
     network = getattr(config.strategy, "network", TransportOptions())
     trials = []
@@ -87,18 +87,18 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     )
 
 
-def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[FitSpec, int], local_step.StepTime]:
+def _choose_timing_method(fit_spec: FitSpec, memory_bytes: int | None) -> Callable[[FitSpec, int], local_step.StepTime]:
     """Return a function that times a training step: on the whole model if it fits in memory, else layer by layer.
 
     Raise ConfigError if even the largest layer does not fit.
     """
-    size = task.model.layout.size
-    net = task.model.net
-    if memory_bytes is None or local_step.estimate_worker_bytes(task, size) <= memory_bytes:
+    size = fit_spec.model.layout.size
+    net = fit_spec.model.net
+    if memory_bytes is None or local_step.estimate_worker_bytes(fit_spec, size) <= memory_bytes:
         return local_step.measure_step_time
-    children = list(net.children(task.model.in_shape)) if isinstance(net, Sequential) else []
+    children = list(net.children(fit_spec.model.in_shape)) if isinstance(net, Sequential) else []
     layers = [child.layer.estimate_cost(child.in_shape).parameters for child in children]
-    needed = local_step.estimate_worker_bytes(task, max(layers, default=size))
+    needed = local_step.estimate_worker_bytes(fit_spec, max(layers, default=size))
     if needed <= memory_bytes:
         return local_step.measure_step_time_by_layer
     subject = "The largest layer" if layers else "This network is not a Sequential, so it cannot be split. It"
@@ -110,11 +110,11 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
 
 
 def _measure_step_times_in_task(
-    measure: Callable[[FitSpec, int], local_step.StepTime], task: FitSpec, partition: Iterable[int]
+    measure: Callable[[FitSpec, int], local_step.StepTime], fit_spec: FitSpec, partition: Iterable[int]
 ) -> Iterator[dict[int, local_step.StepTime]]:
     """Measure the step time by batch size inside one Spark task."""
     list(partition)  # Spark does not reuse a Python worker that leaves its input unread
-    yield local_step.measure_step_time_by_batch_size(task, measure)
+    yield local_step.measure_step_time_by_batch_size(fit_spec, measure)
 
 
 def _derive_network_speeds(config: Config, probes: Sequence[NetworkProbeResult]) -> MeasuredNetworkSpeeds:

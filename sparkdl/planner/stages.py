@@ -25,7 +25,7 @@ class PipelineSplitEstimate(NamedTuple):
 
 
 def simulate_pipeline_splits(
-    conditions: ClusterProfile, config: Config, task: FitSpec, workers: Sequence[int]
+    conditions: ClusterProfile, config: Config, fit_spec: FitSpec, workers: Sequence[int]
 ) -> Iterator[PipelineSplitEstimate]:
     """For each worker count, yield the fastest number of pipeline stages and its simulation result.
 
@@ -43,8 +43,10 @@ def simulate_pipeline_splits(
             strategy = replace(base, pipeline=stages)
             try:
                 if size % (stages * base.tensor) == 0 and size > 1:
-                    strategy.check(task, size)
-                    (row,) = simulate_worker_counts(conditions, MODE, replace(config, strategy=strategy), task, [size])
+                    strategy.check(fit_spec, size)
+                    (row,) = simulate_worker_counts(
+                        conditions, MODE, replace(config, strategy=strategy), fit_spec, [size]
+                    )
                     candidates.append(PipelineSplitEstimate(row, stages))
             except ConfigError:
                 continue  # too few layers, or too little memory

@@ -47,12 +47,12 @@ class JobOverheadMonitor:
         self._seconds: list[tuple[float, float]] = []
 
     @classmethod
-    def for_tree_aggregation(cls, task: FitSpec, workers: int, slots: TaskSlots) -> Self:
+    def for_tree_aggregation(cls, fit_spec: FitSpec, workers: int, slots: TaskSlots) -> Self:
         """Create the overhead monitor for tree aggregation, which runs one Spark job per optimizer step."""
         remedies = []
-        if task.training.virtual_workers is None:
+        if fit_spec.training.virtual_workers is None:
             setting = 'strategy = { name = "model_averaging", through = "driver" }'
-            remedies.append(Remedy(setting, 1 / derive_period(task, workers)))
+            remedies.append(Remedy(setting, 1 / derive_period(fit_spec, workers)))
         return cls._create(ALLREDUCE, remedies, workers, slots)
 
     @classmethod
@@ -103,24 +103,24 @@ class CommunicationMonitor:
         self._has_advised = _advise(finding, share, total_s, remedies)
 
 
-def suggest_longer_period(task: FitSpec, period: int, bits: int, max_period: int) -> list[Remedy]:
+def suggest_longer_period(fit_spec: FitSpec, period: int, bits: int, max_period: int) -> list[Remedy]:
     """Suggest twice the period, unless that exceeds `max_period`, above which the batches would not grow."""
-    if task.local_steps.batch_factor > 1 and 2 * period > max_period:
+    if fit_spec.local_steps.batch_factor > 1 and 2 * period > max_period:
         return []
-    turns_exact = bits != EXACT_BITS and not task.has_default_optimizer  # once the user sets the period too
+    turns_exact = bits != EXACT_BITS and not fit_spec.has_default_optimizer  # once the user sets the period too
     return [Remedy(f"strategy.period = {2 * period}" + turns_exact * f" and strategy.bits = {bits}", 0.5)]
 
 
-def advise_on_local_steps(task: FitSpec, record: Mapping[str, Any], traffic: float) -> None:
+def advise_on_local_steps(fit_spec: FitSpec, record: Mapping[str, Any], traffic: float) -> None:
     """Say if model averaging or gossip cannot help, and name the strategy that would.
 
     Args:
-        task: The fit.
+        fit_spec: The fit.
         record: The history record of a typical epoch.
         traffic: The bytes per step relative to allreduce's.
     """
-    work = task.local_steps.epoch_factor
-    traffic *= work / (task.local_steps.batch_factor or 1)
+    work = fit_spec.local_steps.epoch_factor
+    traffic *= work / (fit_spec.local_steps.batch_factor or 1)
     epoch_s = record["seconds"]
     waiting_s = max(record["waiting_s"])
     # This ignores the fixed costs of allreduce's more frequent steps, hence the margin below.
@@ -135,13 +135,13 @@ def advise_on_local_steps(task: FitSpec, record: Mapping[str, Any], traffic: flo
         _log_advice(
             f"Workers wait for rank {record['slowest_rank']} for up to {100 * waiting_s / epoch_s:.0f} % of an epoch, "
             'and local steps do not shorten that wait. Set strategy = { name = "gossip", asynchronous = true }.',
-            waiting_s * task.training.epochs,
+            waiting_s * fit_spec.training.epochs,
         )
     elif MARGIN * allreduce_s < epoch_s:
         _log_advice(
             f"The network is fast enough for allreduce: this fit computes {work:.1f} times as much to save "
             f'communication, and would be about {epoch_s / allreduce_s:.1f} times as fast with strategy = "allreduce".',
-            (epoch_s - allreduce_s) * task.training.epochs,
+            (epoch_s - allreduce_s) * fit_spec.training.epochs,
         )
 
 

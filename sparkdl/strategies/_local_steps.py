@@ -37,26 +37,26 @@ COSTLY_PERIOD = 3  # times the derived one
 MANY_REPLICAS = 16  # the most that the rules were measured with
 
 
-def derive_period(task: FitSpec, replicas: int) -> int:
+def derive_period(fit_spec: FitSpec, replicas: int) -> int:
     """Return the number of local steps between two averages that costs little accuracy."""
-    return task.local_steps.derive_period(task.total_steps, replicas)
+    return fit_spec.local_steps.derive_period(fit_spec.total_steps, replicas)
 
 
-def needs_shared_optimizer_state(task: FitSpec, replicas: int) -> bool:
+def needs_shared_optimizer_state(fit_spec: FitSpec, replicas: int) -> bool:
     """Return whether replicas should average their optimizer state by default."""
-    return task.local_steps.needs_shared_state(
+    return fit_spec.local_steps.needs_shared_state(
         replicas,
-        task.training.batch_size * task.training.accumulate,
-        is_muon=isinstance(task.optimizer, Muon),
-        is_default_optimizer=task.has_default_optimizer,
-        is_sparse=task.sparse_embeddings is not None,
+        fit_spec.training.batch_size * fit_spec.training.accumulate,
+        is_muon=isinstance(fit_spec.optimizer, Muon),
+        is_default_optimizer=fit_spec.has_default_optimizer,
+        is_sparse=fit_spec.sparse_embeddings is not None,
     )
 
 
-def may_quantize(task: FitSpec, replicas: int, period: int) -> bool:
+def may_quantize(fit_spec: FitSpec, replicas: int, period: int) -> bool:
     """Return whether exchanges are quantized by default. `period` is the strategy's, which may be omitted."""
-    is_specified = is_algorithm_specified(period, task.has_default_optimizer)
-    return replicas > 1 and task.training.dtype == "float32" and not is_specified
+    is_specified = is_algorithm_specified(period, fit_spec.has_default_optimizer)
+    return replicas > 1 and fit_spec.training.dtype == "float32" and not is_specified
 
 
 def count_vectors(bits: int, shares_state: bool) -> float:
@@ -65,27 +65,27 @@ def count_vectors(bits: int, shares_state: bool) -> float:
     return (bits + MOMENTS * state_bits) / EXACT_BITS
 
 
-def estimate_default_averaging(task: FitSpec, replicas: int) -> tuple[float, float]:
+def estimate_default_averaging(fit_spec: FitSpec, replicas: int) -> tuple[float, float]:
     """Return the traffic and the computation of model averaging with its defaults, relative to a synchronous fit's."""
-    grown = grow_batches(task, replicas) if task.has_default_optimizer else task
+    grown = grow_batches(fit_spec, replicas) if fit_spec.has_default_optimizer else fit_spec
     policy = grown.local_steps
-    bits = policy.derive_bits(task.has_default_optimizer) if task.training.dtype == "float32" else EXACT_BITS
+    bits = policy.derive_bits(fit_spec.has_default_optimizer) if fit_spec.training.dtype == "float32" else EXACT_BITS
     per_step = count_vectors(bits, needs_shared_optimizer_state(grown, replicas)) / derive_period(grown, replicas)
-    return per_step * grown.total_steps / task.total_steps, policy.epoch_factor
+    return per_step * grown.total_steps / fit_spec.total_steps, policy.epoch_factor
 
 
-def adapt_to_replicas(task: FitSpec, replicas: int, members: Ranks | None = None) -> FitSpec:
+def adapt_to_replicas(fit_spec: FitSpec, replicas: int, members: Ranks | None = None) -> FitSpec:
     """Return the fit as one of several replicas runs it. `members` are the ranks that share the replica.
 
     The default optimizer gets higher rates. Muon's dense layers take a higher rate only with a larger batch
     (`grow_batches`), so here only its embeddings get one.
     """
-    optimizer = task.optimizer
-    if not (task.has_default_optimizer and task.local_steps.derives_options):
-        return divide_orthogonalization(task, members)
-    factor = task.local_steps.derive_rate_factor(replicas)
+    optimizer = fit_spec.optimizer
+    if not (fit_spec.has_default_optimizer and fit_spec.local_steps.derives_options):
+        return divide_orthogonalization(fit_spec, members)
+    factor = fit_spec.local_steps.derive_rate_factor(replicas)
     if isinstance(optimizer, Muon):
-        tables = [s for s in task.model.layout.trainable_segments if fnmatchcase(s.name, EMBEDDINGS)]
+        tables = [s for s in fit_spec.model.layout.trainable_segments if fnmatchcase(s.name, EMBEDDINGS)]
         rates = {glob.escape(s.name): optimizer.get_lr_multiplier(s) * factor for s in tables}
         rates |= {pattern: rate for pattern, rate in optimizer.rates.items() if pattern not in rates}
         optimizer = replace(optimizer, rates=rates)
@@ -94,14 +94,16 @@ def adapt_to_replicas(task: FitSpec, replicas: int, members: Ranks | None = None
         rates.setdefault("*", factor)
         decay = optimizer.weight_decay / factor if optimizer.decoupled else optimizer.weight_decay  # the same per step
         optimizer = replace(optimizer, rates=rates, weight_decay=decay)
-    return divide_orthogonalization(replace(task, optimizer=optimizer), members)
+    return divide_orthogonalization(replace(fit_spec, optimizer=optimizer), members)
 
 
-def keep_stored_embedding_updates(task: FitSpec) -> FitSpec:
+def keep_stored_embedding_updates(fit_spec: FitSpec) -> FitSpec:
     """Return the fit with the embedding updates that its policy has in gossip and through the driver."""
-    if task.training.embedding_updates != "auto":
-        return task
-    return replace(task, training=replace(task.training, embedding_updates=task.local_steps.embedding_updates))
+    if fit_spec.training.embedding_updates != "auto":
+        return fit_spec
+    return replace(
+        fit_spec, training=replace(fit_spec.training, embedding_updates=fit_spec.local_steps.embedding_updates)
+    )
 
 
 def describe_replicas(traits: StrategyTraits) -> StrategyTraits:
@@ -115,7 +117,7 @@ def drop_replicas(run: TrainState) -> None:
     run.strategy_state.pop(SHARED_WEIGHTS, None)
 
 
-def warn_of_drift(task: FitSpec, replicas: int, period: int, derived_period: int) -> None:
+def warn_of_drift(fit_spec: FitSpec, replicas: int, period: int, derived_period: int) -> None:
     """Warn if the replicas are known to drift so far apart that the model loses accuracy."""
     if replicas > 1 and period > COSTLY_PERIOD * derived_period:
         log.warning(
@@ -123,7 +125,7 @@ def warn_of_drift(task: FitSpec, replicas: int, period: int, derived_period: int
             "about every %d. Compare the validation loss with allreduce's, or leave the period unset.",
             period,
             replicas,
-            f"{task.total_steps:,}",
+            f"{fit_spec.total_steps:,}",
             derived_period,
         )
     if replicas > MANY_REPLICAS:

@@ -339,21 +339,21 @@ def check_compatibility(
         )
 
 
-def check_fit_compatibility(strategy: Strategy, task: FitSpec) -> None:
-    """Raise ConfigError if the strategy does not support the network, optimizer or training options of `task`."""
-    distillation = task.teacher is not None
+def check_fit_compatibility(strategy: Strategy, fit_spec: FitSpec) -> None:
+    """Raise ConfigError if the strategy does not support the network, optimizer or training options of `fit_spec`."""
+    distillation = fit_spec.teacher is not None
     check_compatibility(
-        strategy, task.training, optimizer=task.optimizer, net=task.model.net, distillation=distillation
+        strategy, fit_spec.training, optimizer=fit_spec.optimizer, net=fit_spec.model.net, distillation=distillation
     )
 
 
-def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
+def warn_of_dense_updates(strategy: Strategy, fit_spec: FitSpec) -> None:
     """Warn if an option forces dense updates of embedding tables that plain allreduce would update sparsely."""
-    if task.training.embedding_updates != "auto":
+    if fit_spec.training.embedding_updates != "auto":
         return
-    sparse = replace(task.training, embedding_updates="sparse")
-    violated = next(find_conflicts(TrainingSetup(strategy, sparse, task.optimizer)), None)
-    if violated is None or replace(task, training=replace(sparse, virtual_workers=None)).sparse_embeddings is None:
+    sparse = replace(fit_spec.training, embedding_updates="sparse")
+    violated = next(find_conflicts(TrainingSetup(strategy, sparse, fit_spec.optimizer)), None)
+    if violated is None or replace(fit_spec, training=replace(sparse, virtual_workers=None)).sparse_embeddings is None:
         return
     cause = violated[1] if violated[1] is not SPARSE else violated[0].option
     log.warning(

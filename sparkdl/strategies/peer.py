@@ -256,25 +256,25 @@ class PeerStrategy(Strategy, ABC):
                         shards = self._recover_shards(failure, shards, backend, stack, loop.task)
         return None
 
-    def _exchanges_all_to_all(self, task: FitSpec) -> bool:
+    def _exchanges_all_to_all(self, fit_spec: FitSpec) -> bool:
         """Return whether every pair of ranks exchanges messages, so that the descriptor check must allow for it."""
         return False
 
-    def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
+    def _list_remedies(self, fit_spec: FitSpec, workers: int) -> list[Remedy]:
         """List the settings that would shorten a fit that spends most of its time communicating."""
         traits = self.traits
-        if task.training.virtual_workers is not None or traits.is_full_batch or traits.state == "partitioned":
+        if fit_spec.training.virtual_workers is not None or traits.is_full_batch or traits.state == "partitioned":
             return []
-        kept, work = estimate_default_averaging(task, workers)
+        kept, work = estimate_default_averaging(fit_spec, workers)
         remedies = [Remedy('strategy = "model_averaging"', kept, work=work)] if kept < 1 else []
-        if getattr(self, "compressor", None) == Uncompressed() and task.sparse_embeddings is None:
+        if getattr(self, "compressor", None) == Uncompressed() and fit_spec.sparse_embeddings is None:
             remedies.append(Remedy('strategy.compressor = "int8"', 0.25))
         return remedies
 
-    def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
+    def _warn_of_costly_options(self, fit_spec: FitSpec, replicas: int) -> None:
         """Warn of options that are known to cost accuracy with this many separately trained replicas."""
 
-    def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
+    def _estimate_traffic(self, fit_spec: FitSpec, replicas: int) -> float | None:
         """Estimate the bytes per synchronous local step relative to allreduce's. None rules out advice on them."""
         return None
 
@@ -386,17 +386,19 @@ class PeerStrategy(Strategy, ABC):
             self.max_restarts,
         )
 
-    def _move_shards(self, task: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, wanted: int) -> Shards:
+    def _move_shards(
+        self, fit_spec: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, wanted: int
+    ) -> Shards:
         """Prepare the data shards for the next launch, after the workers have stopped to gain or to leave executors."""
         size = len(shards.handles)
-        workers = self._poll_scale_up_worker_count(task, backend, size, wanted)
+        workers = self._poll_scale_up_worker_count(fit_spec, backend, size, wanted)
         if workers > size:
-            return self._reshard(task, shards, backend, stack, workers)
+            return self._reshard(fit_spec, shards, backend, stack, workers)
         error = TrainingError("A decommissioned executor was not replaced")
-        return self._recover_shards(LaunchFailure(error, transient=True), shards, backend, stack, task)
+        return self._recover_shards(LaunchFailure(error, transient=True), shards, backend, stack, fit_spec)
 
     def _recover_shards(
-        self, failure: LaunchFailure, shards: Shards, backend: Backend, stack: ExitStack, task: FitSpec
+        self, failure: LaunchFailure, shards: Shards, backend: Backend, stack: ExitStack, fit_spec: FitSpec
     ) -> Shards:
         """Prepare the data shards for a restart: rebuild lost shards, or reshard if fewer workers remain."""
         wanted = len(shards.handles)
@@ -404,46 +406,46 @@ class PeerStrategy(Strategy, ABC):
         found = wait_for_slots(backend, wanted, choose_wait_s(self.network, may_shrink and self.min_workers <= 1))
         slots = 0 if found.dynamic else found.tasks or 0  # under dynamic allocation, the launch requests executors
         if 0 < slots < wanted:
-            workers = self._count_valid_workers(task, slots)
+            workers = self._count_valid_workers(fit_spec, slots)
             if not may_shrink or workers < max(1, self.min_workers):
                 remedy = f"Set strategy.min_workers = {workers} to continue on fewer" if workers else TOO_FEW
                 cause = str(failure.error).rstrip(".")
                 failure.error.args = (f"{cause}. Task slots remain for {slots} of {wanted} workers. {remedy}.",)
                 raise failure.error
-            return self._reshard(task, shards, backend, stack, workers)
+            return self._reshard(fit_spec, shards, backend, stack, workers)
         backend.rebuild_shards(shards, failure.missing)
         return shards
 
     def _poll_scale_up_worker_count(
-        self, task: FitSpec, backend: Backend, current_workers: int, requested_workers: int
+        self, fit_spec: FitSpec, backend: Backend, current_workers: int, requested_workers: int
     ) -> int:
         """Return the number of workers that could run now, between `current_workers` and `requested_workers`."""
         slots = None if current_workers == requested_workers else backend.poll_slot_count()
         if slots is None:
             return current_workers
-        return max(current_workers, self._count_valid_workers(task, min(slots, requested_workers)))
+        return max(current_workers, self._count_valid_workers(fit_spec, min(slots, requested_workers)))
 
-    def _count_valid_workers(self, task: FitSpec, slots: int) -> int:
+    def _count_valid_workers(self, fit_spec: FitSpec, slots: int) -> int:
         """Return the most workers that fit the slots and that the strategy's options allow, or 0."""
         for workers in filter(None, map(self.max_workers_for_slots, range(slots, 0, -1))):
             with suppress(ConfigError):
-                self.check(task, workers)
+                self.check(fit_spec, workers)
                 return workers
         return 0
 
-    def _reshard(self, task: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
+    def _reshard(self, fit_spec: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
         """Reshard the data for `workers` workers. The new shards replace those that `stack` deletes."""
         if workers == len(shards.handles):
             return shards
-        placement = replace(self.placement(workers), ranges=task.training.virtual_workers)
+        placement = replace(self.placement(workers), ranges=fit_spec.training.virtual_workers)
         return replace_shards(shards, placement, backend, stack)
 
-    def _choose_worker_count_after_partial_start(self, task: FitSpec, error: InsufficientSlotsError) -> int:
+    def _choose_worker_count_after_partial_start(self, fit_spec: FitSpec, error: InsufficientSlotsError) -> int:
         """Decide how to continue when only some workers got a task slot.
 
         Return a smaller worker count, or 0 to fall back to tree aggregation. Raise an error if neither is allowed.
         """
-        workers = self._count_valid_workers(task, error.started or 0)
+        workers = self._count_valid_workers(fit_spec, error.started or 0)
         if (self.min_workers or self.on_insufficient_slots == "run") and workers >= max(1, self.min_workers):
             return workers
         if self.on_insufficient_slots != "tree_aggregate" or error.started == 0:
@@ -472,7 +474,7 @@ class PeerStrategy(Strategy, ABC):
                 " and ".join(changes),
             )
 
-    def _count_fallback_workers(self, task: FitSpec, workers: int) -> int:
+    def _count_fallback_workers(self, fit_spec: FitSpec, workers: int) -> int:
         """Return how many of the workers the fallback strategy may use."""
         return workers
 

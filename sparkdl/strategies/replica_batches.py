@@ -16,23 +16,25 @@ from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback, EarlyStopping
 
 
-def grow_batches(task: FitSpec, replicas: int, *, adds_epochs: bool = True) -> FitSpec:
+def grow_batches(fit_spec: FitSpec, replicas: int, *, adds_epochs: bool = True) -> FitSpec:
     """Return a synchronous fit with the batch size, the rate and the epochs for `replicas`, if its defaults allow."""
-    training = task.training
-    may_grow = task.has_default_optimizer and isinstance(task.optimizer, Muon)
-    policy = task.local_steps.plan_batches(training.batch_size, task.steps_per_epoch, replicas if may_grow else 1)
+    training = fit_spec.training
+    may_grow = fit_spec.has_default_optimizer and isinstance(fit_spec.optimizer, Muon)
+    policy = fit_spec.local_steps.plan_batches(
+        training.batch_size, fit_spec.steps_per_epoch, replicas if may_grow else 1
+    )
     if policy.batch_factor == 1:
-        return replace(task, _local_steps=policy)
+        return replace(fit_spec, _local_steps=policy)
     batch_size = policy.batch_factor * training.batch_size
-    steps = min(round(task.steps_per_epoch / policy.batch_factor), math.ceil(task.info.train_rows / batch_size))
+    steps = min(round(fit_spec.steps_per_epoch / policy.batch_factor), math.ceil(fit_spec.info.train_rows / batch_size))
     epochs = round(policy.epoch_factor * training.epochs) if adds_epochs else training.epochs
-    lr = task.optimizer.lr * policy.derive_batch_rate(training.batch_size)
-    schedule = task.schedule
+    lr = fit_spec.optimizer.lr * policy.derive_batch_rate(training.batch_size)
+    schedule = fit_spec.schedule
     if isinstance(schedule, WarmUp):
         schedule = replace(schedule, epochs=schedule.epochs * epochs / training.epochs)
     grown = replace(training, batch_size=batch_size, steps_per_epoch=steps, epochs=epochs)
-    optimizer = replace(cast(Muon, task.optimizer), lr=lr)
-    return replace(task, training=grown, optimizer=optimizer, schedule=schedule, _local_steps=policy)
+    optimizer = replace(cast(Muon, fit_spec.optimizer), lr=lr)
+    return replace(fit_spec, training=grown, optimizer=optimizer, schedule=schedule, _local_steps=policy)
 
 
 def stretch_patience(callbacks: Sequence[Callback], given: Sequence[Callback], factor: float) -> Sequence[Callback]:

@@ -113,7 +113,7 @@ class DriverSteps(StepRunner):
         self._loop = loop
         self._shards = shards
         self._backend = backend
-        self._task = task
+        self._fit_spec = task
         self._pace = AdaptiveTimeout(timeout_s)
         self._evaluation_pace = AdaptiveTimeout(timeout_s)
         if not getattr(backend, "reuses_processes", True):
@@ -133,7 +133,7 @@ class DriverSteps(StepRunner):
     ) -> PartialResult:
         """Broadcast the weights, and sum `fn(task, weights, shard)` over the shards."""
         with self._backend.share(params) as weights:
-            job = functools.partial(fn, self._task, weights)
+            job = functools.partial(fn, self._fit_spec, weights)
             depth = max(self._depth, min_depth)
             return self._backend.tree_aggregate(self._shards, job, PartialResult.add_in_place, depth, pace)
 
@@ -155,14 +155,16 @@ class _TreeAggregateTrainer(DriverSteps):
         self._relay = RowRelay(loop.task, functools.partial(self._gather_block, AdaptiveTimeout(options.timeout_s)))
 
     def step(self, epoch: int, index: int) -> StepResult:
-        compute = functools.partial(_compute_gradient, self._task, epoch, index)
+        compute = functools.partial(_compute_gradient, self._fit_spec, epoch, index)
         update = functools.partial(self._update, time.perf_counter())
         broadcast = functools.partial(self._broadcast, epoch, index)
         return tree_aggregate.step(self._loop.run.params, broadcast, compute, self._sum_gradients, update)
 
     def _gather_block(self, pace: AdaptiveTimeout, epoch: int, index: int) -> list[Array]:
-        task = self._task
-        return self._gather(lambda shard: read_block(get_cached_shard_worker(task.value, shard), epoch, index), pace)
+        fit_spec = self._fit_spec
+        return self._gather(
+            lambda shard: read_block(get_cached_shard_worker(fit_spec.value, shard), epoch, index), pace
+        )
 
     @contextmanager
     def _broadcast(self, epoch: int, index: int, params: Array) -> Iterator[_StepInputs]:
@@ -175,7 +177,7 @@ class _TreeAggregateTrainer(DriverSteps):
                 rows = None if divided is None else stack.enter_context(self._backend.share(divided))
             dz = None
             if self._gathers_negatives:
-                embed = functools.partial(_embed_rows, self._task, epoch, index, (weights, rows, None))
+                embed = functools.partial(_embed_rows, self._fit_spec, epoch, index, (weights, rows, None))
                 parts = self._gather(embed, self._pace)
                 with np.errstate(all="ignore"):
                     whole, self._compared = negatives.compare_rows(loop.task.metrics, np.concatenate(parts))
@@ -184,7 +186,7 @@ class _TreeAggregateTrainer(DriverSteps):
             yield weights, rows, dz
 
     def _sum_gradients(self, compute: Callable[[ShardHandle], PartialResult]) -> PartialResult:
-        plus = functools.partial(_add_gradients, self._task)
+        plus = functools.partial(_add_gradients, self._fit_spec)
         total: PartialResult = self._backend.tree_aggregate(self._shards, compute, plus, self._depth, self._pace)
         return total.finalize_sums()
 
@@ -205,7 +207,7 @@ class _TreeAggregateTrainer(DriverSteps):
         if not self._gathers_negatives:
             return super().evaluate(params)
         with self._backend.share(params) as weights:
-            parts = self._gather(functools.partial(_evaluate_groups, self._task, weights), self._evaluation_pace)
+            parts = self._gather(functools.partial(_evaluate_groups, self._fit_spec, weights), self._evaluation_pace)
         rest = np.concatenate([rows for _, rows in parts])
         return sum((sums for sums, _ in parts), negatives.evaluate_groups(self._loop.task.metrics, rest))
 
@@ -267,10 +269,10 @@ def _add_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResu
     return EmbeddingWorkingSet(task.value.model, tables, a.rows).union_with_rows([b.rows]).add_sparse_gradients(a, b)
 
 
-def _wrap_gradient(task: FitSpec, part: PartialResult) -> StepGradient:
-    if task.sparse_embeddings is None or part.rows is None:
-        return StepGradient(StepVector.wrap_array(task.model.layout, part.vec))
-    working = EmbeddingWorkingSet(task.model, task.sparse_embeddings, part.rows)
+def _wrap_gradient(fit_spec: FitSpec, part: PartialResult) -> StepGradient:
+    if fit_spec.sparse_embeddings is None or part.rows is None:
+        return StepGradient(StepVector.wrap_array(fit_spec.model.layout, part.vec))
+    working = EmbeddingWorkingSet(fit_spec.model, fit_spec.sparse_embeddings, part.rows)
     return StepGradient(StepVector.wrap_array(working.layout, part.vec), working)
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.tasks.base import Task
@@ -62,9 +62,9 @@ class NetworkTask(Task):
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         """Choose the hyperparameters for the examples that `info` describes. `given` holds the user's options."""
 
-    def name_rule(self) -> Source:
+    def name_rule(self) -> SettingSource:
         """Return the source that a model reports for the values of `choose_defaults`."""
-        return Source(f'the network "{self.network}", by number of training examples', type(self).__module__)
+        return SettingSource(f'the network "{self.network}", by number of training examples', type(self).__module__)
 
     def match_saved_model(self, net: Layer, loss: Loss, saved: Mapping[str, Any]) -> tuple[Layer, Loss]:
         """Adapt the result of `build_model` to the flattened settings of a network that is resumed or fine-tuned."""

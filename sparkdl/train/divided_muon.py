@@ -19,21 +19,21 @@ COST_PER_ROUND = 1_000_000
 MANY_MATRICES = 48
 
 
-def divide_orthogonalization(task: FitSpec, ranks: Ranks | None = None) -> FitSpec:
-    """Return `task` with a Muon optimizer that orthogonalizes only this rank's matrices. The default is one rank."""
+def divide_orthogonalization(fit_spec: FitSpec, ranks: Ranks | None = None) -> FitSpec:
+    """Return `fit_spec` with a Muon optimizer that orthogonalizes only this rank's matrices. Defaults to one rank."""
     ranks = ranks or Ranks()
-    if not is_orthogonalization_divided(task, ranks.size):
-        return task
-    assert isinstance(task.optimizer, Muon)
-    return replace(task, optimizer=task.optimizer.divide_among(ranks))
+    if not is_orthogonalization_divided(fit_spec, ranks.size):
+        return fit_spec
+    assert isinstance(fit_spec.optimizer, Muon)
+    return replace(fit_spec, optimizer=fit_spec.optimizer.divide_among(ranks))
 
 
-def is_orthogonalization_divided(task: FitSpec, size: int) -> bool:
+def is_orthogonalization_divided(fit_spec: FitSpec, size: int) -> bool:
     """Return whether each matrix is orthogonalized by only one of `size` ranks."""
     # Virtual workers promise the same bits for every worker count, which only exact arithmetic gives.
-    if type(task.optimizer) is not Muon or task.training.virtual_workers is not None:
+    if type(fit_spec.optimizer) is not Muon or fit_spec.training.virtual_workers is not None:
         return False
-    stacks = list_muon_matrices(task)
+    stacks = list_muon_matrices(fit_spec)
     return len(stacks) >= MANY_MATRICES or does_dividing_pay(sum(sum(stack.costs) for stack in stacks), size)
 
 
@@ -42,8 +42,8 @@ def does_dividing_pay(cost: int, size: int) -> bool:
     return cost >= COST_PER_ROUND * math.log2(size)
 
 
-def list_muon_matrices(task: FitSpec) -> list[MatrixStack]:
+def list_muon_matrices(fit_spec: FitSpec) -> list[MatrixStack]:
     """List the parameters that the fit's optimizer orthogonalizes."""
-    if not isinstance(task.optimizer, Muon):
+    if not isinstance(fit_spec.optimizer, Muon):
         return []
-    return task.optimizer.list_matrices(task.model.layout.trainable_segments)
+    return fit_spec.optimizer.list_matrices(fit_spec.model.layout.trainable_segments)

@@ -18,14 +18,14 @@ def read_ahead(worker: ShardWorker, epoch: int, step: int) -> float:
 
     All ranks use the same windows, so that they read at the same time instead of waiting for each other in turn.
     """
-    task = worker.task
+    fit_spec = worker.task
     info = worker.task.info
-    rows = task.count_rows_in_step(0) * max(info.train_counts) / info.train_rows
-    steps = int(_count_preloadable_rows(task) / rows)
-    is_split = rows > (task.training.microbatch_size or rows)  # the worker then reads ahead within each step
+    rows = fit_spec.count_rows_in_step(0) * max(info.train_counts) / info.train_rows
+    steps = int(_count_preloadable_rows(fit_spec) / rows)
+    is_split = rows > (fit_spec.training.microbatch_size or rows)  # the worker then reads ahead within each step
     if steps < MIN_STEPS or step % steps or is_split:
         return 0.0
     started = time.perf_counter()
-    window = range(step, min(step + steps, task.steps_per_epoch))
+    window = range(step, min(step + steps, fit_spec.steps_per_epoch))
     worker.reader.preload([index for i in window for index in worker.rows.get_minibatch_indices(epoch, i)])
     return time.perf_counter() - started

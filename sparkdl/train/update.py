@@ -44,23 +44,27 @@ class StepStats(NamedTuple):
     grad_norm: float
 
 
-def learning_rate(task: FitSpec, run: TrainState) -> float:
+def learning_rate(fit_spec: FitSpec, run: TrainState) -> float:
     """Return the learning rate of the next update: the base rate times the schedule's factor."""
-    return learning_rate_at(task, run.step, run.schedule_state)
+    return learning_rate_at(fit_spec, run.step, run.schedule_state)
 
 
-def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
+def learning_rate_at(fit_spec: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
     """Return the scheduled learning rate of optimizer step number `step`, counted from 0."""
-    factor: Callable[..., float] = task.schedule.compute_lr_factor
-    multiplier = factor(max(0, step - task.step_offset), task.steps_per_epoch, task.total_steps, schedule_state)
-    return task.optimizer.lr * multiplier
+    factor: Callable[..., float] = fit_spec.schedule.compute_lr_factor
+    multiplier = factor(
+        max(0, step - fit_spec.step_offset), fit_spec.steps_per_epoch, fit_spec.total_steps, schedule_state
+    )
+    return fit_spec.optimizer.lr * multiplier
 
 
-def get_optimizer_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> Optimizer:
+def get_optimizer_at(fit_spec: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> Optimizer:
     """Return the optimizer of step number `step`, with what the schedule sets besides the base learning rate."""
-    if isinstance(task.schedule, GroupSchedule):
-        return task.schedule.apply_to(task.optimizer, step - task.step_offset, task.steps_per_epoch, schedule_state)
-    return task.optimizer
+    if isinstance(fit_spec.schedule, GroupSchedule):
+        return fit_spec.schedule.apply_to(
+            fit_spec.optimizer, step - fit_spec.step_offset, fit_spec.steps_per_epoch, schedule_state
+        )
+    return fit_spec.optimizer
 
 
 @dataclass(frozen=True)
@@ -128,11 +132,13 @@ def apply_update(
     return StepStats(sums.loss, sums.sample_weight_sum, sums.num_rows, lr, grad_norm)
 
 
-def _prepare_step(task: FitSpec, run: TrainState, mean: Array, own: ParameterShard) -> Callable[[Array, float], None]:
+def _prepare_step(
+    fit_spec: FitSpec, run: TrainState, mean: Array, own: ParameterShard
+) -> Callable[[Array, float], None]:
     """Return a function of (params, lr) that applies the mean gradient to this worker's parameter shard."""
     if (own_step := own.step) is not None:
         return lambda params, lr: own_step(mean, lr)
-    optimizer = get_optimizer_at(task, run.step, run.schedule_state)
+    optimizer = get_optimizer_at(fit_spec, run.step, run.schedule_state)
     return prepare_optimizer_step(optimizer, mean, run.opt_state, own.segments)
 
 
@@ -148,7 +154,7 @@ def prepare_optimizer_step(
     return lambda params, lr: optimizer.step(params, grad, state, lr, segments)
 
 
-def check_finite_or_record_skip(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:
+def check_finite_or_record_skip(fit_spec: FitSpec, run: TrainState, loss: float, norm: float) -> bool:
     """Return whether the loss and the gradient norm are finite.
 
     A non-finite value raises an error or counts as a skipped update, depending on `training.on_nonfinite`.
@@ -156,7 +162,7 @@ def check_finite_or_record_skip(task: FitSpec, run: TrainState, loss: float, nor
     if math.isfinite(loss) and math.isfinite(norm):
         return True
     details = f"step {run.step} (epoch {run.epoch + 1}): loss {loss:g}, gradient norm {norm:g}"
-    if task.training.on_nonfinite == "error":
+    if fit_spec.training.on_nonfinite == "error":
         raise TrainingError(
             f"A gradient must be finite; {details}. The update was not applied. Lower optimizer.lr, clip "
             'with training.clip_norm, scale the features, or set training.on_nonfinite = "skip".'

@@ -36,7 +36,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
@@ -57,7 +57,7 @@ from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
 
 log = logging.getLogger(__name__)
 
-SEARCH = Source("the search and its settings")
+SEARCH = SettingSource("the search and its settings")
 HISTORY = "history.json"
 # A fit with a list of layers would not choose these as the search did.
 ENCODING_KEYS = (

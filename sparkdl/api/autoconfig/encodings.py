@@ -37,11 +37,11 @@ from sparkdl.data.tabular.string_columns import (
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.defaults.columns import Inference, may_detect_text, may_find_vector_numbers
-from sparkdl.defaults.sources import Source as RuleSource
+from sparkdl.defaults.sources import SettingSource
 
 log = logging.getLogger(__name__)
 
-INFERRED = RuleSource("inferred from the rows", __name__)
+INFERRED = SettingSource("inferred from the rows", __name__)
 
 
 class ColumnSample(NamedTuple):

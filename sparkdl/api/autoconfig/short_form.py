@@ -36,8 +36,7 @@ from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_
 from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
-from sparkdl.defaults.sources import STORED_MODEL, Decision
-from sparkdl.defaults.sources import Source as RuleSource
+from sparkdl.defaults.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module
@@ -57,7 +56,7 @@ from sparkdl.tasks.registry import (
 
 log = logging.getLogger(__name__)
 
-INFERRED = RuleSource("inferred from the data", choose.__module__)
+INFERRED = SettingSource("inferred from the data", choose.__module__)
 MAX_MATRIX_WIDTH = 100  # a wider matrix more likely holds pixels or embeddings
 CREDITED = ("features", "label", "standardize", "mean", "std", "pad", "valid_fraction")
 WEIGHT_NAME = re.compile(r"(?i)imagenet\w*|default|pretrained")  # as Keras and torchvision take them
@@ -315,7 +314,7 @@ def _imply_options(data: Source, network: str | None, loss: Any, implied: Mappin
 
 
 def _explain(
-    call: Call, source: RuleSource, options: Mapping[str, Any], net: Any, loss: Any, skipped: Iterable[str]
+    call: Call, source: SettingSource, options: Mapping[str, Any], net: Any, loss: Any, skipped: Iterable[str]
 ) -> Call:
     """Describe the choices of a call, and credit `source` with those that the user's arguments have left open."""
     spec = call.spec

@@ -12,7 +12,7 @@ from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.torch.schedulers import DeferredSchedule, convert_scheduler, is_torch_scheduler, record_schedule
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.config import apply_overrides
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import ConstantRate, Schedule
@@ -24,7 +24,7 @@ from sparkdl.train import FitSpec
 
 log = logging.getLogger(__name__)
 
-CONFIGURED = Source("configure_optimizers of the module", __name__)
+CONFIGURED = SettingSource("configure_optimizers of the module", __name__)
 HOOKS = re.compile(
     r"on_\w+|(validation|test|optimizer|lr_scheduler)_step|\w+_(step_end|epoch_end|dataloader)|optimizer_zero_grad"
     r"|configure_(callbacks|gradient_clipping|model)|setup|teardown|prepare_data|backward|transfer_batch_to_device"

@@ -25,7 +25,7 @@ REMEDY = "train on one worker without microbatches, or set training.virtual_work
 
 
 def verify_and_adapt(
-    module: Any, task: FitSpec, given: Training, workers: int, read_rows: Callable[[int], tuple[Array, Array]]
+    module: Any, fit_spec: FitSpec, given: Training, workers: int, read_rows: Callable[[int], tuple[Array, Array]]
 ) -> FitSpec:
     """Verify an `ImportedModule`. Return the fit without the harmful divisions of a minibatch that nobody asked for.
 
@@ -34,12 +34,12 @@ def verify_and_adapt(
     """
     from sparkdl.nn.torch.splitting import Split
 
-    training = task.training
-    rows = min(training.batch_size, task.info.train_rows)
+    training = fit_spec.training
+    rows = min(training.batch_size, fit_spec.info.train_rows)
     is_new = module.differences is None
-    module.verify(task.model.loss, read_rows, Split(rows, _count_parts(training, workers, rows)))
+    module.verify(fit_spec.model.loss, read_rows, Split(rows, _count_parts(training, workers, rows)))
     if (found := module.differences) is None:
-        return task
+        return fit_spec
     graph = module.graph
     integers = {v.name for v in graph.variables if not v.dtype.startswith(("float", "double"))}
     buffers = {n: error for n, error in found.buffers.items() if error > MAX_DIFFERENCE * (n not in integers)}
@@ -52,7 +52,7 @@ def verify_and_adapt(
         _warn_of_other_branch(graph, rows, parts)
     if is_new and parts * training.accumulate > 1:
         _object_to_buffers(graph, buffers, integers)
-    return replace(task, training=training, is_divisible=not relates_rows)
+    return replace(fit_spec, training=training, is_divisible=not relates_rows)
 
 
 def check_buffer_rules(graph: OperatorGraph, strategy: Strategy, workers: int) -> None:
@@ -70,22 +70,24 @@ def check_buffer_rules(graph: OperatorGraph, strategy: Strategy, workers: int) -
         )
 
 
-def list_idle_parameters(graph: OperatorGraph, task: FitSpec, workers: int) -> list[str]:
+def list_idle_parameters(graph: OperatorGraph, fit_spec: FitSpec, workers: int) -> list[str]:
     """List patterns of the parameters in branches that the fit never takes. PyTorch would not even decay them."""
-    rows = min(task.training.batch_size, task.info.train_rows)
-    last = task.info.train_rows % rows or rows
-    parts = _count_parts(task.training, workers, rows)
-    least = 1 if task.training.microbatch_size else max(1, last // parts - 1)
+    rows = min(fit_spec.training.batch_size, fit_spec.info.train_rows)
+    last = fit_spec.info.train_rows % rows or rows
+    parts = _count_parts(fit_spec.training, workers, rows)
+    least = 1 if fit_spec.training.microbatch_size else max(1, last // parts - 1)
     sizes = {rows, last} if parts == 1 else range(least, rows + 1)
     return list(map(glob.escape, graph.list_idle_parameters(sizes)))
 
 
-def depends_on_workers(graph: OperatorGraph, task: FitSpec, strategy: Strategy, workers: int) -> bool:
+def depends_on_workers(graph: OperatorGraph, fit_spec: FitSpec, strategy: Strategy, workers: int) -> bool:
     """Return whether the imported graph would train differently on more than `workers` workers."""
-    if task.training.virtual_workers is not None:
+    if fit_spec.training.virtual_workers is not None:
         return False
     has_sums = any(v.rule == "sum" for v in graph.variables) and not isinstance(strategy, AllReduce | TreeAggregate)
-    takes_other_branches = list_idle_parameters(graph, task, workers) != list_idle_parameters(graph, task, workers + 1)
+    takes_other_branches = list_idle_parameters(graph, fit_spec, workers) != list_idle_parameters(
+        graph, fit_spec, workers + 1
+    )
     return has_sums or takes_other_branches
 
 

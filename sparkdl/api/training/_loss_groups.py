@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from sparkdl.defaults.omissions import apply_default
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.contrastive import shares_negatives
@@ -25,7 +25,7 @@ from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 
-GROUPS = Source("groups of a loss that compares rows", __name__)
+GROUPS = SettingSource("groups of a loss that compares rows", __name__)
 DEFAULT_GROUPS = 4  # per minibatch
 SLACK = 1.25  # a worker's share of a minibatch varies, and a few extra rows should not halve its groups
 MIN_GROUP_ROWS = 4  # with fewer, chance alone picks a third of the positives
@@ -77,32 +77,32 @@ def check_groups(training: Training, loss: Loss) -> None:
         )
 
 
-def warn_of_few_negatives(task: FitSpec, strategy: Strategy, workers: int) -> None:
+def warn_of_few_negatives(fit_spec: FitSpec, strategy: Strategy, workers: int) -> None:
     """Warn if the strategy limits in-batch negatives to each worker's local batch, and that batch is small."""
-    size = task.model.loss.compared_rows
-    is_local = not task.training.virtual_workers and not get_traits(strategy).balances_tokens
-    if size and is_local and workers > 1 and task.training.batch_size < workers * size / 2:
+    size = fit_spec.model.loss.compared_rows
+    is_local = not fit_spec.training.virtual_workers and not get_traits(strategy).balances_tokens
+    if size and is_local and workers > 1 and fit_spec.training.batch_size < workers * size / 2:
         log.warning(
             "each of the %d workers compares only %.3g rows, which leaves each query few negatives. Set "
             'training.batch_size = %d, or use the "allreduce" strategy',
             workers,
-            task.training.batch_size / workers,
+            fit_spec.training.batch_size / workers,
             workers * size,
         )
 
 
-def list_group_warnings(task: FitSpec, history: History) -> Iterator[str]:
+def list_group_warnings(fit_spec: FitSpec, history: History) -> Iterator[str]:
     """Yield a warning for each split whose groups held no negatives, or too few rows for a meaningful loss."""
-    if (size := task.model.loss.compared_rows) is None or not history:
+    if (size := fit_spec.model.loss.compared_rows) is None or not history:
         return
-    groups = task.training.virtual_workers or sum(count > 0 for count in task.info.train_counts)
+    groups = fit_spec.training.virtual_workers or sum(count > 0 for count in fit_spec.info.train_counts)
     key_to_raise = "loss.group_size"
-    if shares_negatives(task.model.loss):
+    if shares_negatives(fit_spec.model.loss):
         groups = 1
         key_to_raise = "training.batch_size"
     splits = (
-        ("training", "loss", task.info.train_rows, "the model learned"),
-        ("validation", "val_loss", task.info.valid_rows, "the validation metrics say"),
+        ("training", "loss", fit_spec.info.train_rows, "the model learned"),
+        ("validation", "val_loss", fit_spec.info.valid_rows, "the validation metrics say"),
     )
     for split, key, rows, subject in splits:
         is_zero = {record[key] for record in history if key in record} == {0}

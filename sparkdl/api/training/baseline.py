@@ -21,23 +21,23 @@ MAX_OUTPUT = 2.0**64
 BISECTIONS = 130  # narrow the range of outputs to 1e-19
 
 
-def choose_scoring_stride(task: FitSpec, rows: Rows) -> int:
+def choose_scoring_stride(fit_spec: FitSpec, rows: Rows) -> int:
     """Return k such that the baseline is cheap to score on every k-th row. It exceeds 1 for thousands of classes."""
-    outputs = math.prod(task.model.out_shape)
+    outputs = math.prod(fit_spec.model.out_shape)
     distinct = len(np.unique(rows.y)) if rows.y.ndim == 1 else len(rows.y)
     return 1 if distinct * outputs <= MAX_SCORED_OUTPUTS else math.ceil(len(rows.y) * outputs / MAX_SCORED_OUTPUTS)
 
 
-def score_baseline(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
+def score_baseline(fit_spec: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
     """Fit the baseline on `train` and return its loss and metrics on `scored`, or {} if the loss allows none."""
-    if not task.model.loss.comparable or not len(train.y):
+    if not fit_spec.model.loss.comparable or not len(train.y):
         return {}
-    results = _score_constant(task, train, scored)
-    loss = unwrap_loss(task.model.loss)
+    results = _score_constant(fit_spec, train, scored)
+    loss = unwrap_loss(fit_spec.model.loss)
     if results and isinstance(loss, SoftmaxCrossEntropy) and loss.class_weights is not None:
         # Any model beats the plain frequencies under a weighted loss, whose best constant is the weighted frequencies.
-        w = train.w * loss.build_class_weights(len(task.info.classes))[train.y]
-        results["loss"] = _score_constant(task, train._replace(w=w), scored).get("loss", results["loss"])
+        w = train.w * loss.build_class_weights(len(fit_spec.info.classes))[train.y]
+        results["loss"] = _score_constant(fit_spec, train._replace(w=w), scored).get("loss", results["loss"])
     return results
 
 
@@ -51,9 +51,9 @@ def predict_constant(model: Model, info: DataInfo, y: Array, w: Array) -> Array:
     return prediction
 
 
-def _score_constant(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
-    model = task.model
-    z = find_constant_outputs(model, predict_constant(model, task.info, train.y, train.w))
+def _score_constant(fit_spec: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
+    model = fit_spec.model
+    z = find_constant_outputs(model, predict_constant(model, fit_spec.info, train.y, train.w))
     if z is None:
         return {}
     y = scored.y
@@ -61,16 +61,16 @@ def _score_constant(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
     if y.ndim == 1:  # rows with the same label score alike
         y, index = np.unique(y, return_inverse=True)
         w = np.bincount(index, w)
-    sums = task.metrics.create_accumulator()
+    sums = fit_spec.metrics.create_accumulator()
     step = max(1, MAX_VALUES // z.size)
     # A user's function may return the mean of a batch, which allows only equal weights.
     may_be_mean = isinstance(model.loss, GraphLoss) or type(model.loss).forward is not Loss.forward
-    is_grouped = may_be_mean and task.info.spec.weight is None
+    is_grouped = may_be_mean and fit_spec.info.spec.weight is None
     for group in [np.flatnonzero(w == value) for value in np.unique(w)] if is_grouped else [np.arange(len(y))]:
         for start in range(0, len(group), step):
             rows = group[start : start + step]
-            task.metrics.update(sums, np.repeat(z, len(rows), axis=0), y[rows], w[rows])
-    return task.metrics.results(sums)
+            fit_spec.metrics.update(sums, np.repeat(z, len(rows), axis=0), y[rows], w[rows])
+    return fit_spec.metrics.results(sums)
 
 
 def find_constant_outputs(model: Model, prediction: Array) -> Array | None:

@@ -206,7 +206,7 @@ def apply_version(spec: DataSpec, request: FitRequest, start: StartingPoint) -> 
 def explain_preparation(request: FitRequest, prepared: DataSpec, start: StartingPoint) -> list[Decision]:
     """Return the decisions on the `DataSpec` that precede reading the rows."""
     is_stored = start.known is not None or request.encoding is not None
-    task_source = sources.Source("the task", type(choose_task(prepared, None)).__module__)
+    task_source = sources.SettingSource("the task", type(choose_task(prepared, None)).__module__)
     version_source = STORED_MODEL if is_stored else version_choice.SOURCE
     return [
         Decision(INFERRED, {"data": request.spec}),

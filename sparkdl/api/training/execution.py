@@ -39,7 +39,7 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
@@ -56,7 +56,7 @@ from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 log = logging.getLogger(__name__)
 
-MEMORY = Source("the free memory of the hosts", __name__)
+MEMORY = SettingSource("the free memory of the hosts", __name__)
 MIN_PARALLEL_BLAS_WORK = 1e9  # forward operations per minibatch below which multithreaded BLAS is slower
 
 
@@ -233,10 +233,10 @@ def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, param
     return training.precision
 
 
-def _limit_blas(task: FitSpec, shards: Shards, backend: Backend) -> AbstractContextManager[None]:
+def _limit_blas(fit_spec: FitSpec, shards: Shards, backend: Backend) -> AbstractContextManager[None]:
     """Return the context of workers in this process, whose BLAS gets one thread unless more are faster."""
-    training = task.training
-    batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
+    training = fit_spec.training
+    batch_work = training.batch_size * fit_spec.model.net.estimate_cost(fit_spec.model.in_shape).work
     shares_cores = len(shards.handles) > 1
     serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
     return single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext()
@@ -274,7 +274,7 @@ def finish(
 
 
 def train_on_shards(
-    task: FitSpec,
+    fit_spec: FitSpec,
     run: TrainState,
     strategy: Strategy,
     shards: Shards,
@@ -290,33 +290,35 @@ def train_on_shards(
         ConfigError: If the strategy does not support the model or a training option.
         TrainingError: If training fails.
     """
-    check_fit_compatibility(strategy, task)
-    check_loss_cannot_collapse(task.model, run.params)
-    warn_of_dense_updates(strategy, task)
-    task = _quantize_if_int8(task)
-    with retain_arrays(backend, task.model.constants):
-        task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
-        task = add_divisor(task, shards, backend)
-        task = replace(task, masks_by_sample=has_large_batches(task), shared_rows=can_balance(task, strategy))
+    check_fit_compatibility(strategy, fit_spec)
+    check_loss_cannot_collapse(fit_spec.model, run.params)
+    warn_of_dense_updates(strategy, fit_spec)
+    fit_spec = _quantize_if_int8(fit_spec)
+    with retain_arrays(backend, fit_spec.model.constants):
+        fit_spec = choose_input_recipe(fit_spec.info).prepare_training(fit_spec, run, shards, backend)
+        fit_spec = add_divisor(fit_spec, shards, backend)
+        fit_spec = replace(
+            fit_spec, masks_by_sample=has_large_batches(fit_spec), shared_rows=can_balance(fit_spec, strategy)
+        )
         first_step = run.step
         nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
-        loop = TrainingLoop(task, run, callbacks, checkpoints, growth=growth)
-        with _limit_blas(task, shards, backend):
+        loop = TrainingLoop(fit_spec, run, callbacks, checkpoints, growth=growth)
+        with _limit_blas(fit_spec, shards, backend):
             try:
                 strategy.train(loop, shards, backend)
             finally:
-                drop_cached_shard_workers(task)
+                drop_cached_shard_workers(fit_spec)
     if _count_nonfinite(run.params) > nonfinite:
         raise TrainingError(
             f"The trained weights must be finite; after step {run.step}, {_count_nonfinite(run.params):,} of "
             f"{run.params.size:,} are not. Lower the learning rates, or set training.clip_norm."
         )
-    model, params = nn.unfreeze(task.model, run.params)
-    metrics = task.metrics.metrics
+    model, params = nn.unfreeze(fit_spec.model, run.params)
+    metrics = fit_spec.metrics.metrics
     updates = run.step - first_step
     epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None
     return TrainedModel(
-        model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
+        model, params, fit_spec.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
     )
 
 

@@ -16,7 +16,7 @@ from sparkdl.api.training.settings import FitSettings, resolve_training_options
 from sparkdl.config import Config
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import list_guesses
-from sparkdl.defaults.sources import USER, Decision, Source
+from sparkdl.defaults.sources import USER, Decision, SettingSource
 from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback
 
@@ -31,7 +31,7 @@ def fit_from_config(
     callbacks: Sequence[Callback] = (),
     on_start: Callable[[FitSpec], None] | None = None,
     overrides: Mapping[str, Any] | None = None,
-    source: Source = USER,
+    source: SettingSource = USER,
     hints: ColumnHints = NO_HINTS,
 ) -> TrainedModel:
     """Train on `rows` with the model and hyperparameters of `config`.

@@ -21,22 +21,26 @@ from sparkdl.train.step.divisor import Divisor, sum_loss_weights
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 
 
-def initialize_network(task: FitSpec, freeze: Sequence[str]) -> tuple[FitSpec, TrainState]:
+def initialize_network(fit_spec: FitSpec, freeze: Sequence[str]) -> tuple[FitSpec, TrainState]:
     """Return the `FitSpec` with the `freeze` patterns applied, and the initial training state."""
-    return StartingPoint({}).initialize_training_state(task, LocalBackend(), None, freeze)[:2]
+    return StartingPoint({}).initialize_training_state(fit_spec, LocalBackend(), None, freeze)[:2]
 
 
-def train_in_memory(task: FitSpec, run: TrainState, train: Batch, valid: Batch, callbacks: Sequence[Callback]) -> None:
-    """Train `run` in place on in-memory rows. `task.info` must describe the rows as one shard.
+def train_in_memory(
+    fit_spec: FitSpec, run: TrainState, train: Batch, valid: Batch, callbacks: Sequence[Callback]
+) -> None:
+    """Train `run` in place on in-memory rows. `fit_spec.info` must describe the rows as one shard.
 
     Raises:
         TrainingError: If the training diverges.
     """
-    if task.is_weighted:
-        task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
-    worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
+    if fit_spec.is_weighted:
+        fit_spec = replace(
+            fit_spec, divisor=Divisor.from_total(sum_loss_weights(fit_spec.model, *train[1:]), len(train[1]))
+        )
+    worker = ShardWorker(fit_spec, ShardReader.from_batches(fit_spec.info, train, valid), RowAssignment(0))
     with closing(worker), np.errstate(all="ignore"):
-        TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+        TrainingLoop(fit_spec, run, callbacks).fit(_SingleWorkerSteps(worker, run))
 
 
 @dataclass

@@ -103,9 +103,9 @@ class _Footprint:
         return 2 * driver + best + weights, workers, epochs * driver + states
 
 
-def is_model_divided(task: FitSpec, strategy: Strategy) -> bool:
+def is_model_divided(fit_spec: FitSpec, strategy: Strategy) -> bool:
     """Return whether each worker holds only a part of the weights."""
-    shards_tables = task.sparse_embeddings is not None and getattr(strategy, "shard_tables", False)
+    shards_tables = fit_spec.sparse_embeddings is not None and getattr(strategy, "shard_tables", False)
     return shards_tables or get_traits(strategy).state == "partitioned"
 
 
@@ -121,9 +121,9 @@ class Demand(NamedTuple):
 
     def estimate(self, model: Model, microbatch_size: int | None) -> dict[str, int]:
         """Estimate the bytes that the fit needs on this host or container, keyed by purpose, such as "activations"."""
-        task = self.footprint.task
-        task = replace(task, training=replace(task.training, microbatch_size=microbatch_size))
-        footprint = replace(self.footprint, task=task)
+        fit_spec = self.footprint.task
+        fit_spec = replace(fit_spec, training=replace(fit_spec.training, microbatch_size=microbatch_size))
+        footprint = replace(self.footprint, task=fit_spec)
         return footprint.estimate(model, driver=self.has_driver, workers=self.workers, threads=self.threads)
 
     def has_headroom(self, microbatch_size: int) -> bool:
@@ -134,7 +134,7 @@ class Demand(NamedTuple):
 
 
 def check_training_memory(
-    task: FitSpec,
+    fit_spec: FitSpec,
     strategy: Strategy,
     shards: Shards,
     backend: Backend,
@@ -150,33 +150,33 @@ def check_training_memory(
     Raises:
         ConfigError: If the memory does not suffice. The message names the sizes to lower.
     """
-    demands = list(measure_demands(task, strategy, shards, backend, freeze, callbacks))
-    rows = task.training.microbatch_size
-    while task.update_settings and rows and rows > 1 and not all(demand.has_headroom(rows) for demand in demands):
+    demands = list(measure_demands(fit_spec, strategy, shards, backend, freeze, callbacks))
+    rows = fit_spec.training.microbatch_size
+    while fit_spec.update_settings and rows and rows > 1 and not all(demand.has_headroom(rows) for demand in demands):
         rows //= 2
-    own_advice = get_task(task.info).memory_advice
+    own_advice = get_task(fit_spec.info).memory_advice
     advice = own_advice or ADVICE
-    if sizes := get_task(task.info).describe_sizes():
+    if sizes := get_task(fit_spec.info).describe_sizes():
         advice = f"The sizes of this network follow from {sizes}. {ADVICE}"
     for demand in demands:
         workers = demand.workers
         users = ["the driver"] * demand.has_driver + [f"{workers} worker{'s' * (workers > 1)}"] * (workers > 0)
         require_memory(
-            task.model,
+            fit_spec.model,
             partial(demand.estimate, microbatch_size=rows),
             demand.free,
             where=f"for {' and '.join(users)} on {demand.host}",
-            columns=getattr(task.info.preprocess, "column_kinds", None),
+            columns=getattr(fit_spec.info.preprocess, "column_kinds", None),
             advice=advice,
             is_resizable=not own_advice,
         )
-    if rows != task.training.microbatch_size:
+    if rows != fit_spec.training.microbatch_size:
         log.info("to fit into memory, each worker passes at most %d rows through the network at once", rows)
     return rows
 
 
 def measure_demands(
-    task: FitSpec,
+    fit_spec: FitSpec,
     strategy: Strategy,
     shards: Shards,
     backend: Backend,
@@ -187,16 +187,16 @@ def measure_demands(
 
     Yield nothing if the fit is estimated to need less than `MIN_CHECKED_BYTES`.
     """
-    frozen = frozenset(find_frozen_parameters(task, freeze))
+    frozen = frozenset(find_frozen_parameters(fit_spec, freeze))
     keeps_best = any(isinstance(c, BestModel) or getattr(c, "restore_best", False) for c in callbacks)
-    footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)
-    if sum(footprint.estimate(task.model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
+    footprint = _Footprint(fit_spec, strategy, len(shards.handles), frozen, keeps_best)
+    if sum(footprint.estimate(fit_spec.model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
         return
     slots = backend.slots()
     threads = slots.within == "process"
     own = _measure_memory()
     found = own * footprint.workers if threads else backend.tree_aggregate(shards, _measure_memory, add, 1)
-    if get_task(task.info).memory_advice and (container := find_hidden_memory_limit(backend)):
+    if get_task(fit_spec.info).memory_advice and (container := find_hidden_memory_limit(backend)):
         found = [*found, (_MemoryPool("an executor's container", "", pid=-1), container)]
     counts = Counter(pool for pool, _ in found)
     for pool, free in dict(own + found).items():

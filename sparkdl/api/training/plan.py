@@ -42,7 +42,7 @@ from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.defaults.resuming import RuleValues
-from sparkdl.defaults.sources import DEFAULT, Decision, Source
+from sparkdl.defaults.sources import DEFAULT, Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy
@@ -56,9 +56,9 @@ from sparkdl.train.config import Training
 
 log = logging.getLogger(__name__)
 
-SCALED_RATE = Source("multiplied by the workers, for training.scale_lr", FitSettings.__module__)
-RESIZED = Source("the executors that the fit had at its end", __name__)
-IMPORTED = Source("verification of the PyTorch module", verify_and_adapt.__module__)
+SCALED_RATE = SettingSource("multiplied by the workers, for training.scale_lr", FitSettings.__module__)
+RESIZED = SettingSource("the executors that the fit had at its end", __name__)
+IMPORTED = SettingSource("verification of the PyTorch module", verify_and_adapt.__module__)
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ class FitPlan:
         """The number of ranks."""
         return len(self.placement.parts)
 
-    def with_workers(self, strategy: Strategy, placement: Placement, source: Source = RESIZED) -> FitPlan:
+    def with_workers(self, strategy: Strategy, placement: Placement, source: SettingSource = RESIZED) -> FitPlan:
         """Return a copy of the plan with another strategy and placement, recorded as a decision of `source`."""
         workers = len(placement.parts)
         decisions = [*self.decisions, Decision(source, {"strategy": strategy, "training.workers": workers})]
@@ -263,7 +263,7 @@ def plan_for_data(
         *choice.decisions,
         Decision(CLUSTER, {"strategy": strategy, "training.workers": workers}),
         Decision(SCALED_RATE, {"optimizer": scaled.optimizer}),
-        Decision(Source("required by the strategy", type(strategy).__module__), {"training": adapted.training}),
+        Decision(SettingSource("required by the strategy", type(strategy).__module__), {"training": adapted.training}),
     ]
     return FitPlan(
         adapted,

@@ -20,12 +20,12 @@ from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.compiled import kernel_status
 from sparkdl.compiled.precision import PRECISIONS, Precision
 from sparkdl.data import ShardHandle, ShardReader
-from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.train import FitSpec, ShardWorker
 
 log = logging.getLogger(__name__)
 
-SOURCE = Source("timed on the workers", __name__)
+SOURCE = SettingSource("timed on the workers", __name__)
 MIN_SPEEDUP = 1.1  # a smaller gain may be noise
 ADVISED_SPEEDUP = 1.3
 LONG_FIT_S = 1200.0  # estimated; the timing and its compilation take up to a minute

@@ -23,16 +23,16 @@ from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 
-def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
+def calibrate_quantiles(trained: TrainedModel, fit_spec: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
     """Return the model as `Task.calibrate` corrects it. Quantiles, forecasts and anomaly flags need it."""
     own = trained._task
     split = own.calibration_split
-    rows = task.info.valid_rows if split == "valid" else task.info.train_rows
+    rows = fit_spec.info.valid_rows if split == "valid" else fit_spec.info.train_rows
     if not rows or trained.stop_reason == INTERRUPTED:
         return trained
 
     def measure(metric: Metric) -> Any:
-        return _evaluate_on_split(trained, (metric,), task, shards, backend, split).get(metric.name)
+        return _evaluate_on_split(trained, (metric,), fit_spec, shards, backend, split).get(metric.name)
 
     loss = own.calibrate(trained.model.loss, rows, measure)
     if loss is trained.model.loss:
@@ -44,18 +44,18 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
 
 
 def evaluate_on_validation_rows(
-    trained: TrainedModel, metrics: Sequence[Metric], task: FitSpec, shards: Shards, backend: Backend
+    trained: TrainedModel, metrics: Sequence[Metric], fit_spec: FitSpec, shards: Shards, backend: Backend
 ) -> dict[str, Any]:
     """Compute a model's loss and metrics on the validation rows of a fit. Return {} if there are none."""
-    return _evaluate_on_split(trained, metrics, task, shards, backend, "valid") if task.info.valid_rows else {}
+    return _evaluate_on_split(trained, metrics, fit_spec, shards, backend, "valid") if fit_spec.info.valid_rows else {}
 
 
 def _evaluate_on_split(
-    trained: TrainedModel, metrics: Sequence[Metric], task: FitSpec, shards: Shards, backend: Backend, split: str
+    trained: TrainedModel, metrics: Sequence[Metric], fit_spec: FitSpec, shards: Shards, backend: Backend, split: str
 ) -> dict[str, Any]:
     metric_set = MetricSet(trained.model.loss, tuple(metrics), trained.model.out_shape)
-    model, weights = refreeze(trained.model, trained.params, task.model.layout.constants)
-    evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metric_set, teacher=None)
+    model, weights = refreeze(trained.model, trained.params, fit_spec.model.layout.constants)
+    evaluation = replace(fit_spec, fit_id=uuid.uuid4().hex, model=model, metrics=metric_set, teacher=None)
     metric_set = evaluation.evaluation_metrics if split == "valid" else metric_set
     depth = choose_tree_depth(len(shards.handles), 8 * metric_set.accumulator_size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(weights) as params:

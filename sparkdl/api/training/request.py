@@ -39,8 +39,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.columns import ignore_module
 from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
-from sparkdl.defaults.sources import USER, Decision
-from sparkdl.defaults.sources import Source as RuleSource
+from sparkdl.defaults.sources import USER, Decision, SettingSource
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module
@@ -103,7 +102,7 @@ def resolve_arguments(
     workers: int = 0,
     backend: Master | Backend = "threads",
     importer: Any = import_network_and_loss,
-    source: RuleSource = USER,
+    source: SettingSource = USER,
     knows_task: bool = False,
 ) -> FitRequest:
     """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if arguments conflict.

@@ -260,7 +260,7 @@ class StartingPoint:
 
     def initialize_training_state(
         self,
-        task: FitSpec,
+        fit_spec: FitSpec,
         backend: Backend,
         lock: Lock | None,
         frozen: Sequence[str] = (),
@@ -280,11 +280,11 @@ class StartingPoint:
             ConfigError: If the checkpoint belongs to a different run, or a pattern matches no parameter.
             ModelFormatError: If the stored weights do not fit the network.
         """
-        net = flatten_settings(model=task.model.net)
-        info = task.info
-        dtype = np.dtype(task.training.dtype)
+        net = flatten_settings(model=fit_spec.model.net)
+        info = fit_spec.info
+        dtype = np.dtype(fit_spec.training.dtype)
         # A default and an equal explicit value look alike in `settings`, but only the default grows with the data.
-        batches = {"training.batch_size": int(task.training.batch_size)}
+        batches = {"training.batch_size": int(fit_spec.training.batch_size)}
         if self.checkpoint is not None:
             net_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("net"), net)
             batch_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("batches"), batches)
@@ -293,34 +293,34 @@ class StartingPoint:
             changes = [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
             replace(self, same=self.same and not is_explicit).check_checkpoint_compatibility(changes)
         inputs = choose_input_recipe(info)
-        frozen = [*inputs.list_frozen_patterns(task), *frozen]
-        task, pretrained, input_metadata = inputs.initialize(task, self.weights is not None, self.checkpoint)
-        params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype, skip=pretrained)
-        _initialize_output_bias(task, params)
+        frozen = [*inputs.list_frozen_patterns(fit_spec), *frozen]
+        fit_spec, pretrained, input_metadata = inputs.initialize(fit_spec, self.weights is not None, self.checkpoint)
+        params = fit_spec.model.init(np.random.default_rng((fit_spec.training.seed, INIT)), dtype, skip=pretrained)
+        _initialize_output_bias(fit_spec, params)
         if self.weights is not None or not frozen:  # otherwise the frozen model takes them without a copy
-            for name, view in task.model.layout.view_by_name(params).items():
+            for name, view in fit_spec.model.layout.view_by_name(params).items():
                 if name in pretrained:
                     view[...] = pretrained.pop(name)
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
             weights = self.weights
-            if isinstance(graph := task.model.net, OperatorGraph):
+            if isinstance(graph := fit_spec.model.net, OperatorGraph):
                 weights = weights._replace(tensors=graph.adapt_stored_buffers(weights.tensors))
-            weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
-            _warn_of_ignored_constants(task.model.net, self.weights)
-        frozen = [*frozen, *map(glob.escape, task.model.net.list_constant_names())]
-        task = replace(task, model=task.model.without_initial_values())  # the workers get `params`
+            weights.copy_into_params(fit_spec.model.layout, params, _measure_vocabulary_growth(known, info))
+            _warn_of_ignored_constants(fit_spec.model.net, self.weights)
+        frozen = [*frozen, *map(glob.escape, fit_spec.model.net.list_constant_names())]
+        fit_spec = replace(fit_spec, model=fit_spec.model.without_initial_values())  # the workers get `params`
         if frozen:
             with reraise_as(ConfigError, "model.freeze", ValueError):
-                model, params = freeze_pretrained(task.model, params, frozen, pretrained)
+                model, params = freeze_pretrained(fit_spec.model, params, frozen, pretrained)
             if self.checkpoint is not None:
                 model = restore_frozen_weights(model, backend, self.checkpoint)
-            task = replace(task, model=model)
-        layout = task.model.layout
-        schedule_state = task.schedule.init()
-        run = TrainState(params, task.optimizer.init(params[: layout.num_trainable]), schedule_state=schedule_state)
+            fit_spec = replace(fit_spec, model=model)
+        layout = fit_spec.model.layout
+        schedule_state = fit_spec.schedule.init()
+        run = TrainState(params, fit_spec.optimizer.init(params[: layout.num_trainable]), schedule_state=schedule_state)
         if self.plan is None:
-            return task, run, None
+            return fit_spec, run, None
         about = {
             "settings": self.settings | {REVISION: self.revision},
             "net": net,
@@ -332,29 +332,31 @@ class StartingPoint:
         }
         if self.given is not None and values is not None:
             about["resolved"] = build_record(self.given, values)
-        if task.model.net.is_imported:
-            about |= save_frozen_weights(task.model, backend, self.plan.folder)
+        if fit_spec.model.net.is_imported:
+            about |= save_frozen_weights(fit_spec.model, backend, self.plan.folder)
         if stale_steps := self._count_stale_steps(info):
             about["stale_steps"] = stale_steps
-        writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
+        writer = self.plan.create_writer(backend, layout, about | {"total_steps": fit_spec.total_steps}, lock)
         if self.checkpoint is not None:
             writer.restore(run, self.checkpoint, self.same)
             if self._has_other_objective(info):
-                _forget_objective(self.checkpoint, task, run)
+                _forget_objective(self.checkpoint, fit_spec, run)
             # The schedule follows the epochs, which may have had another number of updates.
-            position = run.epoch * task.steps_per_epoch + min(run.step_in_epoch, task.steps_per_epoch)
-            task = replace(task, step_offset=run.step - position)
-            if not task.step_offset:
-                _warn_of_schedule_change(self.checkpoint, task, run)
+            position = run.epoch * fit_spec.steps_per_epoch + min(run.step_in_epoch, fit_spec.steps_per_epoch)
+            fit_spec = replace(fit_spec, step_offset=run.step - position)
+            if not fit_spec.step_offset:
+                _warn_of_schedule_change(self.checkpoint, fit_spec, run)
             # Mid-epoch sums are unusable if the metrics have changed, or if version 0.1.0 did not center R2.
             is_early = self.checkpoint.get_run_metadata("total_steps") is None
-            uncentered = is_early and task.metrics.target_mean_for_r2 is not None
-            if uncentered or run.epoch_metrics.shape != task.metrics.create_accumulator().shape:
-                run.epoch_metrics = task.metrics.create_accumulator()
+            uncentered = is_early and fit_spec.metrics.target_mean_for_r2 is not None
+            if uncentered or run.epoch_metrics.shape != fit_spec.metrics.create_accumulator().shape:
+                run.epoch_metrics = fit_spec.metrics.create_accumulator()
         # The average of the weights counts toward the disk space that a checkpoint needs.
-        prepare_average(run.opt_state, params, run.step, task.training.ema_decay, task.sparse_embeddings is not None)
+        prepare_average(
+            run.opt_state, params, run.step, fit_spec.training.ema_decay, fit_spec.sparse_embeddings is not None
+        )
         writer.prepare_folder(run)
-        return task, run, writer
+        return fit_spec, run, writer
 
     def has_other_rows(self, info: DataInfo) -> bool:
         """Return whether the fit resumes a run on rows that differ from those of `info`."""
@@ -505,24 +507,24 @@ def _extract_weights(model: TrainedModel) -> SavedWeights:
     return SavedWeights("the model in weights", from_safetensors(raw), checksum, data, net, dict(state.encoders))
 
 
-def _forget_objective(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:
+def _forget_objective(checkpoint: Checkpoint, fit_spec: FitSpec, run: TrainState) -> None:
     """Reset what describes the rows or the loss of a resumed run, in place. The weights and the optimizer continue."""
-    _require_epochs_left(checkpoint, task.training.epochs)
+    _require_epochs_left(checkpoint, fit_spec.training.epochs)
     run.step_in_epoch = 0
     run.stale_epochs = len(run.history)
     run.opt_state = without_average(run.opt_state)
     run.strategy_state = {}
-    run.schedule_state = task.schedule.init()
+    run.schedule_state = fit_spec.schedule.init()
     run.callback_state = {name: state for name, state in run.callback_state.items() if name == TimeBudget.__name__}
 
 
-def _initialize_output_bias(task: FitSpec, params: Array) -> None:
+def _initialize_output_bias(fit_spec: FitSpec, params: Array) -> None:
     """Set the bias of the output layer, in place, if the task has an initial value for it."""
-    model = task.model
-    own = get_task(task.info, model.loss)
-    bias = own.compute_initial_bias(task.info)
-    if bias is None and choose_input_recipe(task.info).starts_from_prior(task):
-        bias = own.compute_prior_outputs(model.loss, model.out_shape, task.info)
+    model = fit_spec.model
+    own = get_task(fit_spec.info, model.loss)
+    bias = own.compute_initial_bias(fit_spec.info)
+    if bias is None and choose_input_recipe(fit_spec.info).starts_from_prior(fit_spec):
+        bias = own.compute_prior_outputs(model.loss, model.out_shape, fit_spec.info)
     if bias is not None and has_affine_output(model.net) and get_import_record(model.net) is None:
         views = model.layout.view_by_name(params)
         last = BAG_PREFIX.sub("", [*views][-1])
@@ -543,24 +545,26 @@ def _warn_of_ignored_constants(net: Layer, weights: SavedWeights) -> None:
         )
 
 
-def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:
+def _warn_of_schedule_change(checkpoint: Checkpoint, fit_spec: FitSpec, run: TrainState) -> None:
     """Warn if resuming with a different number of epochs changes the current learning rate, as with cosine decay."""
     if (old_total := checkpoint.get_run_metadata("total_steps")) is not None:
         step = run.step
-        factor = task.schedule.compute_lr_factor(step, task.steps_per_epoch, old_total, run.schedule_state)
-        old_rate = task.optimizer.lr * factor
-    elif len(run.history) and task.schedule.monitored_metric is None:  # version 0.1.0 recorded only each epoch's rate
+        factor = fit_spec.schedule.compute_lr_factor(step, fit_spec.steps_per_epoch, old_total, run.schedule_state)
+        old_rate = fit_spec.optimizer.lr * factor
+    elif (
+        len(run.history) and fit_spec.schedule.monitored_metric is None
+    ):  # version 0.1.0 recorded only each epoch's rate
         record = run.history[-1]
         step = record["step"] - (0 if checkpoint.is_legacy else 1)
         old_rate = record["lr"]
     else:
         return
-    new_rate = learning_rate_at(task, step, run.schedule_state)
+    new_rate = learning_rate_at(fit_spec, step, run.schedule_state)
     if not math.isclose(old_rate, new_rate):
         log.warning(
             "resuming with epochs=%d changes the learning rate schedule: the rate at step %d is now %.3g instead of "
             "%.3g, so the result will differ from an uninterrupted run of that length",
-            task.training.epochs,
+            fit_spec.training.epochs,
             step,
             new_rate,
             old_rate,

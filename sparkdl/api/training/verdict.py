@@ -45,7 +45,7 @@ STALE_LOSS_SHARE = 0.25  # of the baseline's loss
 
 def add_verdict(
     trained: TrainedModel,
-    task: FitSpec,
+    fit_spec: FitSpec,
     callbacks: Sequence[Callback],
     shards: Shards,
     backend: Backend,
@@ -63,14 +63,14 @@ def add_verdict(
     """
     if trained.stop_reason == INTERRUPTED:
         return trained
-    group_warnings = tuple(list_group_warnings(task, trained.history))
+    group_warnings = tuple(list_group_warnings(fit_spec, trained.history))
     for warning in group_warnings:
         log.warning("%s", warning)
-    recorded = {} if is_changed else _find_recorded_metrics(trained, task, callbacks)
+    recorded = {} if is_changed else _find_recorded_metrics(trained, fit_spec, callbacks)
     request = get_stop_request()
     try:
         with np.errstate(all="ignore"):
-            verdict = compute() if compute else _compute_verdict(trained, task, recorded, shards, backend, divided)
+            verdict = compute() if compute else _compute_verdict(trained, fit_spec, recorded, shards, backend, divided)
     except Exception as e:
         request.abort_if_cancelled(e)
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
@@ -83,23 +83,28 @@ def add_verdict(
     return replace(trained, verdict=replace(verdict, warnings=(*group_warnings, *verdict.warnings)))
 
 
-def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequence[Callback]) -> dict[str, Any]:
+def _find_recorded_metrics(trained: TrainedModel, fit_spec: FitSpec, callbacks: Sequence[Callback]) -> dict[str, Any]:
     """Return the saved model's metrics from the history, or {} if no epoch measured its predictions.
 
     The training metrics of an epoch never do: they average over changing weights, with dropout and batch statistics.
     """
-    is_extended = trained.model.loss != task.model.loss or trained.model.out_shape != task.model.out_shape
+    is_extended = trained.model.loss != fit_spec.model.loss or trained.model.out_shape != fit_spec.model.out_shape
     may_be_overwritten = any(not type(callback).end.__module__.startswith("sparkdl.") for callback in callbacks)
-    if trained.saved_epoch is None or is_extended or may_be_overwritten or not task.info.valid_rows:
+    if trained.saved_epoch is None or is_extended or may_be_overwritten or not fit_spec.info.valid_rows:
         return {}
     record = trained.saved_record
-    return {name: record[f"val_{name}"] for name in task.evaluation_metrics.names if f"val_{name}" in record}
+    return {name: record[f"val_{name}"] for name in fit_spec.evaluation_metrics.names if f"val_{name}" in record}
 
 
 def _compute_verdict(
-    trained: TrainedModel, task: FitSpec, recorded: Mapping[str, Any], shards: Shards, backend: Backend, divided: bool
+    trained: TrainedModel,
+    fit_spec: FitSpec,
+    recorded: Mapping[str, Any],
+    shards: Shards,
+    backend: Backend,
+    divided: bool,
 ) -> Verdict:
-    info = task.info
+    info = fit_spec.info
     split = "valid" if info.valid_rows else "train"
     rows = info.valid_rows or info.train_rows
     own = trained._task
@@ -107,24 +112,24 @@ def _compute_verdict(
         recorded = own.select_valid_metrics(recorded)
         if not recorded:
             wanted = own.list_evaluation_metrics(trained.metrics, info)
-            recorded = _evaluate_on_split(trained, wanted, task, shards, backend, split)
+            recorded = _evaluate_on_split(trained, wanted, fit_spec, shards, backend, split)
 
         def measure(metric: Metric) -> Any:
-            return _evaluate_on_split(trained, (metric,), task, shards, backend, split)[metric.name]
+            return _evaluate_on_split(trained, (metric,), fit_spec, shards, backend, split)[metric.name]
 
         chance = own.measure_chance_gain(trained.model.loss, rows, measure)
         return _compare_with_measured_baseline(own, recorded, split, rows, chance)
     columns = own.count_leak_candidates(list_leak_candidates(info))
-    metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
+    metric_set = replace(fit_spec.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
     if rows <= count_scored_rows(trained):  # a function is never computed on a sample
         metric_set = replace(metric_set, rows=rows)
-    constants = None if divided else task.model.layout.constants
+    constants = None if divided else fit_spec.model.layout.constants
     samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set, constants)
     train = samples["train"]
     scored = samples[split]
     metrics = select_scalars(recorded if scored.sums is None else metric_set.results(scored.sums))
-    stride = choose_scoring_stride(task, scored.labels)
-    baseline = select_scalars(score_baseline(task, train.labels, Rows(*(part[::stride] for part in scored.labels))))
+    stride = choose_scoring_stride(fit_spec, scored.labels)
+    baseline = select_scalars(score_baseline(fit_spec, train.labels, Rows(*(part[::stride] for part in scored.labels))))
     primary = own.primary_metric.name
     sample_rows = math.ceil(scored.rows / stride)
     beats = beats_baseline(metrics, baseline, primary, sample_rows) if baseline else None
@@ -134,7 +139,7 @@ def _compute_verdict(
     if info.spec.valid_time is not None and split == "valid":
         verdict = verdict.declare_later(info.spec.valid_time)
     if baseline:
-        prediction = predict_constant(task.model, info, train.labels.y, train.labels.w)
+        prediction = predict_constant(fit_spec.model, info, train.labels.y, train.labels.w)
         verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))
     warnings = *_list_warnings(verdict, info.spec.label_name), *_check_batch_statistics(trained, verdict)
     return check_predicted_labels(replace(verdict, warnings=warnings), trained, shards, backend)

@@ -12,7 +12,7 @@ from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.workload import Exchange, Workload, estimate_start_s
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies import AllReduce, Strategy
@@ -26,7 +26,7 @@ from sparkdl.train.config import Training
 log = logging.getLogger(__name__)
 
 TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best count
-SOURCE = Source("the task slots and the work per step", __name__)
+SOURCE = SettingSource("the task slots and the work per step", __name__)
 SMALL_CLUSTER = 4  # a strategy that the user names gets this many workers whether or not they pay
 UNUSABLE_ROWS = 3  # statistics of this many rows or fewer ruin a model
 AMPLE_ROWS = 16  # per worker, if the planner chooses the count and the rows of a worker interact
@@ -119,7 +119,7 @@ def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slot
     return Cluster(strategy, is_automatic, training, slots, most, bool(request.workers), scales_lr)
 
 
-def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
+def choose_workers(cluster: Cluster, fit_spec: FitSpec, workload: Workload) -> WorkerChoice:
     """Choose the worker count, regardless of batch normalization."""
     if cluster.is_explicit:
         workers = cluster.most
@@ -129,20 +129,20 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
         workers = cluster.most
         reason = f"{cause} uses every task slot that it can"
     else:
-        workers, reason = _choose_paying_count(cluster, task, workload)
-    if workers > 1 and cluster.is_automatic and cluster.exchange == "threads" and shares_negatives(task.model.loss):
+        workers, reason = _choose_paying_count(cluster, fit_spec, workload)
+    if workers > 1 and cluster.is_automatic and cluster.exchange == "threads" and shares_negatives(fit_spec.model.loss):
         return WorkerChoice(AllReduce(), workers, reason)  # tree aggregation would repeat the forward pass
     return WorkerChoice(cluster.strategy, workers, reason)
 
 
 def choose_more_workers(
-    cluster: Cluster, task: FitSpec, workload: Workload, workers: int, slots: int, hand_over_s: float
+    cluster: Cluster, fit_spec: FitSpec, workload: Workload, workers: int, slots: int, hand_over_s: float
 ) -> int:
     """Return the best worker count up to `slots` for the rest of a fit, or `workers` if resizing saves no time."""
-    most = min(slots, task.training.virtual_workers or slots)
-    seconds = _estimate_by_count(replace(cluster, most=most), task, workload)
+    most = min(slots, fit_spec.training.virtual_workers or slots)
+    seconds = _estimate_by_count(replace(cluster, most=most), fit_spec, workload)
     best = _find_fewest_near_best(seconds)
-    current_s = _estimate_fit_s(cluster, task, workload, workers) - estimate_start_s(workers, cluster.exchange)
+    current_s = _estimate_fit_s(cluster, fit_spec, workload, workers) - estimate_start_s(workers, cluster.exchange)
     grown_s = hand_over_s + seconds[best] - estimate_start_s(best, cluster.exchange)
     return best if best > workers and TOLERANCE * grown_s < current_s else workers
 
@@ -157,15 +157,15 @@ def choose_task_count(cluster: Cluster, workload: Workload, workers: int, fits: 
     return min(range(1, max(1, min(cluster.most, fits)) + 1), key=estimate_s)
 
 
-def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: int, fixed_by: str | None) -> None:
+def warn_of_waste(cluster: Cluster, fit_spec: FitSpec, workload: Workload, workers: int, fixed_by: str | None) -> None:
     """Warn if a setting wastes task slots. `fixed_by` names the setting that rules out large batches, if any."""
     slots = max(cluster.most, cluster.slots.capacity or 0) if cluster.is_explicit else cluster.most
-    free = replace(cluster, most=min(slots, task.training.virtual_workers or slots), is_explicit=False)
+    free = replace(cluster, most=min(slots, fit_spec.training.virtual_workers or slots), is_explicit=False)
     if free.is_fixed:
         return
-    best = _choose_paying_count(free, task, workload)[0]
-    fit_s = _estimate_fit_s(cluster, task, workload, workers)
-    best_s = _estimate_fit_s(free, task, workload, best)
+    best = _choose_paying_count(free, fit_spec, workload)[0]
+    fit_s = _estimate_fit_s(cluster, fit_spec, workload, workers)
+    best_s = _estimate_fit_s(free, fit_spec, workload, best)
     fix = f"Leave it unset to train on {format_workers(best)}"
     if cluster.is_explicit and workers > max(SMALL_CLUSTER, 2 * best) and fit_s * TOLERANCE >= best_s:
         rows = workload.batch_size / workers
@@ -191,23 +191,23 @@ def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: 
         )
 
 
-def _estimate_by_count(cluster: Cluster, task: FitSpec, workload: Workload) -> dict[int, float]:
+def _estimate_by_count(cluster: Cluster, fit_spec: FitSpec, workload: Workload) -> dict[int, float]:
     """Estimate the fit's seconds for ascending candidate worker counts that leave each worker enough rows."""
-    rows_interact = task.training.mixup or (workload.batch_norms and not _can_synchronize(cluster, task))
-    limit = workload.batch_size // (AMPLE_ROWS if rows_interact and not task.training.virtual_workers else 1)
+    rows_interact = fit_spec.training.mixup or (workload.batch_norms and not _can_synchronize(cluster, fit_spec))
+    limit = workload.batch_size // (AMPLE_ROWS if rows_interact and not fit_spec.training.virtual_workers else 1)
     most = max(1, min(cluster.most, limit))
     triples = (3 << k for k in range((most // 3).bit_length()))
     counts = sorted({most, *(1 << k for k in range(most.bit_length())), *triples})
-    return {count: _estimate_fit_s(cluster, task, workload, count) for count in counts}
+    return {count: _estimate_fit_s(cluster, fit_spec, workload, count) for count in counts}
 
 
 def _find_fewest_near_best(seconds: dict[int, float]) -> int:
     return next(count for count in seconds if seconds[count] <= TOLERANCE * min(seconds.values()))
 
 
-def _choose_paying_count(cluster: Cluster, task: FitSpec, workload: Workload) -> tuple[int, str]:
+def _choose_paying_count(cluster: Cluster, fit_spec: FitSpec, workload: Workload) -> tuple[int, str]:
     """Return the fewest workers that come close to the best estimated time, and the reason."""
-    seconds = _estimate_by_count(cluster, task, workload)
+    seconds = _estimate_by_count(cluster, fit_spec, workload)
     paying = _find_fewest_near_best(seconds)
     for_disk = min(cluster.most, math.ceil(workload.shard_bytes / MAX_SHARD_BYTES))
     workers = cluster.round_count(max(paying, for_disk))
@@ -220,18 +220,18 @@ def _choose_paying_count(cluster: Cluster, task: FitSpec, workload: Workload) ->
     return workers, f"more of the {cluster.most} task slots would cost more to start and synchronize than they save"
 
 
-def _estimate_fit_s(cluster: Cluster, task: FitSpec, workload: Workload, workers: int) -> float:
-    return workload.estimate_fit_s(workers, cluster.exchange, _can_synchronize(cluster, task))
+def _estimate_fit_s(cluster: Cluster, fit_spec: FitSpec, workload: Workload, workers: int) -> float:
+    return workload.estimate_fit_s(workers, cluster.exchange, _can_synchronize(cluster, fit_spec))
 
 
-def _can_synchronize(cluster: Cluster, task: FitSpec) -> bool:
+def _can_synchronize(cluster: Cluster, fit_spec: FitSpec) -> bool:
     """Return whether the workers can share batch normalization statistics."""
     on_threads = cluster.is_automatic and cluster.slots.within == "process"  # `Auto` may switch to allreduce
-    in_fixed_groups = task.training.virtual_workers or task.training.microbatch_size
+    in_fixed_groups = fit_spec.training.virtual_workers or fit_spec.training.microbatch_size
     return bool(on_threads or get_traits(cluster.strategy).synchronize_batch_norm) and not in_fixed_groups
 
 
-def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
+def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, fit_spec: FitSpec, workload: Workload) -> WorkerChoice:
     """Synchronize batch normalization, or lower the worker count, where its statistics need more rows.
 
     Raises:
@@ -242,15 +242,15 @@ def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, wo
     strategy = choice.strategy
     readers = cluster.count_readers(choice.workers)
     most_readers = max(1, workload.batch_size // MIN_BATCH_NORM_ROWS)
-    _warn_of_small_groups(strategy, task, workload.batch_size, min(readers, most_readers))
-    if readers <= 1 or task.training.virtual_workers or getattr(strategy, "sync_batch_norm", False):
+    _warn_of_small_groups(strategy, fit_spec, workload.batch_size, min(readers, most_readers))
+    if readers <= 1 or fit_spec.training.virtual_workers or getattr(strategy, "sync_batch_norm", False):
         return choice
     rows = workload.batch_size / readers
     if cluster.is_fixed and not cluster.is_automatic and UNUSABLE_ROWS < rows < MIN_BATCH_NORM_ROWS:
         _warn_of_few_rows("training.workers", rows)  # explicit settings win while the statistics are merely noisy
         return choice
     matches_one_worker = cluster.is_automatic and cluster.synchronizes_batch_norm
-    if _can_synchronize(cluster, task) and (matches_one_worker or readers > most_readers):
+    if _can_synchronize(cluster, fit_spec) and (matches_one_worker or readers > most_readers):
         synchronize = get_traits(strategy).synchronize_batch_norm
         reason = f"{choice.reason}; batch normalization is synchronized"
         return WorkerChoice(synchronize() if synchronize else AllReduce(sync_batch_norm=True), choice.workers, reason)
@@ -262,16 +262,16 @@ def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, wo
     )
     fix = 'Raise training.batch_size, or use the "allreduce" strategy with sync_batch_norm and no microbatch_size.'
     counts = (n for n in range(choice.workers, 0, -1) if 0 < cluster.count_readers(n) <= most_readers)
-    fewer = next((n for n in counts if accepts_workers(strategy, task, n)), None)
+    fewer = next((n for n in counts if accepts_workers(strategy, fit_spec, n)), None)
     if fewer is None:
         raise ConfigError(f"{problem}. {fix}")
     log.warning("%s, so the fit uses %s. %s", problem, format_workers(fewer), fix)
     return WorkerChoice(strategy, fewer, "more would leave batch normalization too few rows")
 
 
-def _warn_of_small_groups(strategy: Strategy, task: FitSpec, batch_size: int, readers: int) -> None:
+def _warn_of_small_groups(strategy: Strategy, fit_spec: FitSpec, batch_size: int, readers: int) -> None:
     """Warn if a setting other than the worker count leaves batch normalization few rows."""
-    training = task.training
+    training = fit_spec.training
     microbatches = get_traits(strategy).microbatches
     rows_by_key = {
         "training.batch_size": batch_size,
@@ -295,10 +295,10 @@ def _warn_of_few_rows(key: str, rows: float) -> None:
     )
 
 
-def accepts_workers(strategy: Strategy, task: FitSpec, workers: int) -> bool:
+def accepts_workers(strategy: Strategy, fit_spec: FitSpec, workers: int) -> bool:
     """Return whether a strategy's options are compatible with the worker count `workers`."""
     try:
-        get_traits(strategy).check(task, workers)
+        get_traits(strategy).check(fit_spec, workers)
     except ConfigError:
         return False
     return True

@@ -136,34 +136,34 @@ def estimate_start_s(workers: int, exchange: Exchange) -> float:
 
 
 def measure_workload(
-    task: FitSpec, freeze: Sequence[str], shard_bytes: int, *, strategy: Strategy | None = None
+    fit_spec: FitSpec, freeze: Sequence[str], shard_bytes: int, *, strategy: Strategy | None = None
 ) -> Workload:
     """Count the work of a fit whose parameters are not frozen yet. `shard_bytes` is 0 if the data was not read."""
-    model = task.model
-    training = task.training
-    info = task.info
+    model = fit_spec.model
+    training = fit_spec.training
+    info = fit_spec.info
     layers = list(iter_layers(model.net, model.in_shape))
     columns = len(model.in_shape.parts) if isinstance(model.in_shape, Inputs) else 0
     row_bytes = shard_bytes / (info.train_rows + info.valid_rows)
     forward_s = _estimate_forward_s(model, info)
-    frozen = find_frozen_parameters(task, freeze)
+    frozen = find_frozen_parameters(fit_spec, freeze)
     batch_size = min(training.batch_size, info.train_rows)
     lookups = row_bytes / LOOKUP_BYTES if any(isinstance(layer, EmbeddingBag) for layer, _ in layers) else 0.0
-    updated = _count_updated_parameters(task, frozen, batch_size * training.accumulate, lookups)
+    updated = _count_updated_parameters(fit_spec, frozen, batch_size * training.accumulate, lookups)
     statistics = sum(s.name.endswith("/var") and s.name not in frozen for s in model.layout.segments)
     imported_batch_norms = sum(layer.count_imported_batch_norms(frozen) for layer, _ in layers)
     validations = training.epochs / training.validate_every
     inference_s = validations * info.valid_rows * (forward_s + COLUMN_S * columns)
-    if task.teacher is not None:  # its predictions are cached unless the rows are augmented
+    if fit_spec.teacher is not None:  # its predictions are cached unless the rows are augmented
         passes = training.epochs if training.augment else 1
-        inference_s += passes * info.train_rows * _estimate_forward_s(task.teacher.model, info)
-    matrices = [stack for stack in list_muon_matrices(task) if stack.segment.name not in frozen]
+        inference_s += passes * info.train_rows * _estimate_forward_s(fit_spec.teacher.model, info)
+    matrices = [stack for stack in list_muon_matrices(fit_spec) if stack.segment.name not in frozen]
     matrix_values = sum(math.prod(stack.shape) for stack in matrices)
     # The allgather of the embeddings costs half as much as the allreduce of their gradient.
     shared = 1.5 * batch_size * training.accumulate * math.prod(model.out_shape) * shares_negatives(model.loss)
-    lengths = info.lengths if can_balance(task, strategy) else None
+    lengths = info.lengths if can_balance(fit_spec, strategy) else None
     return Workload(
-        steps=task.total_steps,
+        steps=fit_spec.total_steps,
         batch_size=batch_size,
         accumulate=training.accumulate,
         row_s=3 * forward_s + COLUMN_S * (columns + lookups),
@@ -174,7 +174,9 @@ def measure_workload(
         batch_norms=min(statistics, sum(isinstance(layer, BatchNorm) for layer, _ in layers)) + imported_batch_norms,
         shard_bytes=shard_bytes,
         matrix_costs=tuple(cost for stack in matrices for cost in stack.costs),
-        matrix_bytes=matrix_values * np.dtype(training.dtype).itemsize if is_orthogonalization_divided(task, 1) else 0,
+        matrix_bytes=matrix_values * np.dtype(training.dtype).itemsize
+        if is_orthogonalization_divided(fit_spec, 1)
+        else 0,
         longest_row=lengths.estimate_longest_row(batch_size * training.accumulate) if lengths else 0.0,
     )
 
@@ -202,20 +204,20 @@ def _estimate_exchange_s(nbytes: float, workers: int, exchange: Exchange) -> flo
     return message_s + 2 * (1 - 1 / workers) * nbytes * BYTE_S[exchange]
 
 
-def find_frozen_parameters(task: FitSpec, freeze: Sequence[str]) -> set[str]:
+def find_frozen_parameters(fit_spec: FitSpec, freeze: Sequence[str]) -> set[str]:
     """Return the names of the parameters that a fit will freeze: those of `freeze`, and parts of its encoders."""
-    model = task.model
-    freeze = [*choose_input_recipe(task.info).list_frozen_patterns(task), *freeze]
+    model = fit_spec.model
+    freeze = [*choose_input_recipe(fit_spec.info).list_frozen_patterns(fit_spec), *freeze]
     shapes = model.layout.shapes()
     with reraise_as(ConfigError, "model.freeze", ValueError):
         return set(match_parameters(shapes, freeze))
 
 
-def _count_updated_parameters(task: FitSpec, frozen: Collection[str], rows: int, lookups_per_row: float) -> float:
+def _count_updated_parameters(fit_spec: FitSpec, frozen: Collection[str], rows: int, lookups_per_row: float) -> float:
     """Count the values that one step updates: the dense parameters, and the embedding rows that it looks up."""
     share_by_name: dict[str, float] = {}
-    for table in task.sparse_embeddings.tables if task.sparse_embeddings else ():
-        used = rows * lookups_per_row or table.estimate_used_rows(task.info, rows)
+    for table in fit_spec.sparse_embeddings.tables if fit_spec.sparse_embeddings else ():
+        used = rows * lookups_per_row or table.estimate_used_rows(fit_spec.info, rows)
         share_by_name |= dict.fromkeys(table.names, min(1.0, used / table.size))
-    segments = (s for s in task.model.layout.trainable_segments if s.name not in frozen)
+    segments = (s for s in fit_spec.model.layout.trainable_segments if s.name not in frozen)
     return sum((s.stop - s.start) * share_by_name.get(s.name, 1.0) for s in segments)

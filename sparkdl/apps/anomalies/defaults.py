@@ -8,13 +8,13 @@ from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_default, apply_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks.network_task import Defaults
 from sparkdl.train.config import Training
 
-SOURCE = Source("denoising networks, by rows", __name__)
+SOURCE = SettingSource("denoising networks, by rows", __name__)
 UPDATES = 1000
 MIN_EPOCHS, MAX_EPOCHS = 2, 300
 MIN_BATCH, MAX_BATCH = 256, 4096

@@ -27,7 +27,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.fields import COUNT, NATURAL, Interval, check_fields
 from sparkdl.tasks.analysis import MAX_MISTAKES, ErrorAnalysis
@@ -189,7 +189,7 @@ class DenoisingTask(NetworkTask):
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         return defaults.choose_defaults(info, is_warm_start, given or Training())
 
-    def name_rule(self) -> Source:
+    def name_rule(self) -> SettingSource:
         return defaults.SOURCE
 
     def build_extractor(self, net: Network, data: DataInfo) -> tuple[nn.Model, Array, DataInfo]:

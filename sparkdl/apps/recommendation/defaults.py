@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from sparkdl.data import DataInfo
 from sparkdl.defaults.omissions import apply_default
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn.layers.next_item import ITEM_TABLE
 from sparkdl.optim import AdamW, ConstantRate
@@ -16,7 +16,7 @@ from sparkdl.tasks.network_task import Defaults
 from sparkdl.train.callbacks.base import EarlyStopping
 from sparkdl.train.config import Training
 
-SOURCE = Source("the recommender, by events", __name__)
+SOURCE = SettingSource("the recommender, by events", __name__)
 MIN_STOPPING_ROWS = 100
 BATCH_EVENTS = 1500
 DECAY_EPOCHS = 16  # in which weight decay alone would shrink the weights by a factor of e

@@ -24,7 +24,7 @@ from sparkdl.apps.recommendation.spec import Interactions, check_count
 from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.tasks.groups import (
@@ -198,7 +198,7 @@ class Recommendation(HistoryTask[Interactions]):
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         return defaults.choose_defaults(self.state, info, given)
 
-    def name_rule(self) -> Source:
+    def name_rule(self) -> SettingSource:
         return defaults.SOURCE
 
     def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:

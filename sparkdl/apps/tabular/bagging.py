@@ -17,7 +17,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
-from sparkdl.defaults.sources import CHECKPOINT, Decision, Source
+from sparkdl.defaults.sources import CHECKPOINT, Decision, SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.limits import MAX_BAGS
 from sparkdl.optim import AdamW, Muon
@@ -26,7 +26,7 @@ from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback, EarlyStopping
 from sparkdl.train.config import Training
 
-SOURCE = Source("bagging on small tables", __name__)
+SOURCE = SettingSource("bagging on small tables", __name__)
 BEST_BAGS = 12
 MAX_VALUES = 1 << 25  # of the preprocessed rows, which the driver and each task hold
 MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very many ids exceed it
@@ -123,7 +123,7 @@ class BaggingRules:
         notes = self._explain_single_network(fit_spec) if bags == 1 else ()
         return Choice(fit_spec, callbacks, finisher, notes, decisions)
 
-    def _name_source(self, bags: int, default_bags: int) -> Source:
+    def _name_source(self, bags: int, default_bags: int) -> SettingSource:
         """Return the source of the number of networks."""
         if self.origin.resumed_networks:
             return CHECKPOINT

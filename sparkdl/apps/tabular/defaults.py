@@ -17,7 +17,7 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.large_batch import MANY_ROWS, MIN_LAST_BATCH, BatchRule, scale_bag_rates
 from sparkdl.defaults.omissions import apply_default, apply_defaults, suggest_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import Loss, MemberMean, Model, SoftmaxCrossEntropy
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -31,7 +31,7 @@ from sparkdl.train.config import Training
 from sparkdl.train.metrics import LogLoss
 from sparkdl.train.metrics.metric_set import find_metric_for_loss
 
-SOURCE = Source("the tabular network, by rows and columns", __name__)
+SOURCE = SettingSource("the tabular network, by rows and columns", __name__)
 LARGE_BATCHES = large_batch.SOURCE._replace(module=__name__)
 MIN_BAGGED_ROWS = 500
 FEW_ROWS = 10_000

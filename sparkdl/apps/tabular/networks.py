@@ -196,16 +196,16 @@ def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) 
     return is_worse(take_rows(rows, space_evenly(len(rows[1]), SCREENED_ROWS))) and is_worse(rows)
 
 
-def _adapt_task(task: FitSpec, job: Job, train_rows: int, valid_rows: int) -> FitSpec:
+def _adapt_task(fit_spec: FitSpec, job: Job, train_rows: int, valid_rows: int) -> FitSpec:
     """Return the fit of one network on one worker."""
-    info = replace(task.info, train_counts=(train_rows,), valid_counts=(valid_rows,))
-    seed = int(np.random.SeedSequence((task.training.seed, BAG_SEEDS, job.number)).generate_state(1)[0])
-    training = replace(task.training, seed=seed, virtual_workers=None, profile=False)
+    info = replace(fit_spec.info, train_counts=(train_rows,), valid_counts=(valid_rows,))
+    seed = int(np.random.SeedSequence((fit_spec.training.seed, BAG_SEEDS, job.number)).generate_state(1)[0])
+    training = replace(fit_spec.training, seed=seed, virtual_workers=None, profile=False)
     if job.fold is None:  # an epoch grows with the rows, in whole minibatches
         most = max(1, train_rows // (training.batch_size * training.accumulate))
-        steps = min(most, round(task.steps_per_epoch * train_rows / task.info.train_rows))
+        steps = min(most, round(fit_spec.steps_per_epoch * train_rows / fit_spec.info.train_rows))
         training = replace(training, steps_per_epoch=steps)
-    return divide_orthogonalization(job.variant.apply(replace(task, info=info, training=training)))
+    return divide_orthogonalization(job.variant.apply(replace(fit_spec, info=info, training=training)))
 
 
 def _stretch(selector: EpochSelector, factor: float) -> EpochSelector:

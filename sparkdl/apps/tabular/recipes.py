@@ -18,7 +18,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BatchRule
-from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
+from sparkdl.defaults.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.layers.encoders import find_encoders
@@ -55,7 +55,7 @@ class DefaultRecipe(Recipe):
             return OwnNetworkRecipe(preset, own)
         return choose_input_recipe(info).specialize(TabularRecipe(preset), info)
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return choose_input_recipe(spec).name_rule(spec)
 
     def choose_batch_rule(self, info: DataInfo) -> BatchRule:
@@ -87,7 +87,7 @@ class TabularRecipe(DefaultRecipe):
             optimizer = _match_nested_names(optimizer)
         return filled._replace(optimizer=optimizer)
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return defaults.SOURCE
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:

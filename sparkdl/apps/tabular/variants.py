@@ -28,20 +28,20 @@ class Variant(NamedTuple):
         """Return the variant that leaves these hyperparameters as they are."""
         return self._replace(**dict.fromkeys(names, 1.0))
 
-    def apply(self, task: FitSpec) -> FitSpec:
+    def apply(self, fit_spec: FitSpec) -> FitSpec:
         """Return the fit with the changed hyperparameters."""
-        net = task.model.net
+        net = fit_spec.model.net
         if isinstance(net, nn.Sequential):
             net = nn.Sequential([self._adapt_layer(layer) for layer in net.layers])
-        optimizer = task.optimizer
+        optimizer = fit_spec.optimizer
         changes_optimizer = self != self.without(OPTIMIZER_FACTORS)
         if changes_optimizer and isinstance(optimizer, Rule):
             bins = f"{NUMBERS}/w"
             rates = {name: rate * self.bin_rate if name == bins else rate for name, rate in optimizer.rates.items()}
             weight_decay = optimizer.weight_decay * self.weight_decay
             optimizer = replace(optimizer, lr=optimizer.lr * self.lr, weight_decay=weight_decay, rates=rates)
-        training = replace(task.training, epochs=round(task.training.epochs * self.epochs))
-        return replace(task, model=replace(task.model, net=net), optimizer=optimizer, training=training)
+        training = replace(fit_spec.training, epochs=round(fit_spec.training.epochs * self.epochs))
+        return replace(fit_spec, model=replace(fit_spec.model, net=net), optimizer=optimizer, training=training)
 
     def _adapt_layer(self, layer: nn.Layer) -> nn.Layer:
         if isinstance(layer, nn.TableEmbedding):

@@ -20,14 +20,14 @@ from sparkdl.defaults.large_batch import (
     scale_bag_rates,
 )
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Model
 from sparkdl.optim import Adam, Cosine, Optimizer
 from sparkdl.optim.rule import Rule
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
-SOURCE = Source("text, images and sparse vectors, by rows and classes", __name__)
+SOURCE = SettingSource("text, images and sparse vectors, by rows and classes", __name__)
 LARGE_BATCHES = large_batch.SOURCE._replace(module=__name__)
 BAG_LR = 0.01
 FROZEN_HIDDEN = 512
@@ -63,14 +63,14 @@ def needs_text_defaults(spec: DataSpec) -> bool:
     return has_finetuned_encoder(spec) or not has_others
 
 
-def starts_from_prior(task: FitSpec) -> bool:
+def starts_from_prior(fit_spec: FitSpec) -> bool:
     """Return whether the output bias starts at the labels' prior, as it does with only n-grams and sparse vectors.
 
     Training hardly moves that bias, and it alone scores a row that is blank or has only unknown words. After a
     short training the embeddings are still small, and the prior would outweigh them.
     """
-    spec = task.info.spec
-    is_short = task.training.epochs < MAX_EPOCHS / 2 and task.total_steps < UPDATES / 2
+    spec = fit_spec.info.spec
+    is_short = fit_spec.training.epochs < MAX_EPOCHS / 2 and fit_spec.total_steps < UPDATES / 2
     has_only_bags = needs_text_defaults(spec) and not select_pretrained(spec.columns)
     return spec.reading.summarizes_labels and has_only_bags and not is_short
 

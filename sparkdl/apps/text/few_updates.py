@@ -19,14 +19,14 @@ from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.defaults.large_batch import set_batch_size
 from sparkdl.defaults.omissions import apply_default
-from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim import Muon
 from sparkdl.train import FitSpec
 from sparkdl.train.config import Training
 
-SOURCE = Source("few, large updates of adapters", __name__)
+SOURCE = SettingSource("few, large updates of adapters", __name__)
 ADAPTERS = "*/lora_?"
 MAX_BATCH = 4096
 GROWTH_ROWS = 10_000  # beyond this many rows, the updates grow with the cube root of the rows

@@ -136,7 +136,7 @@ def keep_checkpoint_pairing(
 
 
 def fit_output_layer(
-    task: FitSpec, run: TrainState, encoders: Sequence[Encoder], shards: Shards, backend: Backend
+    fit_spec: FitSpec, run: TrainState, encoders: Sequence[Encoder], shards: Shards, backend: Backend
 ) -> None:
     """Fit the final Dense layer in place on the pretrained encoders' outputs (linear probing), if it is trainable.
 
@@ -144,38 +144,38 @@ def fit_output_layer(
     The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054). If the
     head's `Layout.is_probed` is false, a layer for fewer than `MANY_CLASSES` classes gets small random weights instead.
     """
-    model = task.model
-    head = find_linear_head(task.model.net)
+    model = fit_spec.model
+    head = find_linear_head(fit_spec.model.net)
     views = model.layout.view_by_name(run.params)
     if not encoders or not {f"{head}W", f"{head}b"} <= views.keys():
         return
     layer = encoders[0].output_layer
-    if kept := select_own_outputs(task.info, encoders[0], model.loss):
+    if kept := select_own_outputs(fit_spec.info, encoders[0], model.loss):
         views[f"{head}W"][...], views[f"{head}b"][...] = kept
         return
     if layer is not None:
         old = format_names(list(map(str, layer.labels)))
-        label = task.info.spec.label_name
+        label = fit_spec.info.spec.label_name
         log.warning("the head of %s predicts %s, so a new head is trained for %r", encoders[0].name, old, label)
     if len(model.out_shape) != 1:
         return
     from sparkdl.pretrained import heads
 
     layout = heads.get_layout(encoders[0].configs["config.json"], encoders[0].head)
-    if layout and not layout.is_probed and 0 < len(task.info.classes) < MANY_CLASSES:
+    if layout and not layout.is_probed and 0 < len(fit_spec.info.classes) < MANY_CLASSES:
         W = views[f"{head}W"]
-        W[...] = np.random.default_rng(task.training.seed).normal(0, heads.INITIAL_STD, W.shape)
+        W[...] = np.random.default_rng(fit_spec.training.seed).normal(0, heads.INITIAL_STD, W.shape)
         return
     limit = min(PROBE_ROWS, max(MIN_PROBE_ROWS, ROWS_PER_OUTPUT * model.out_shape[0]))
-    stride = math.ceil(task.info.train_rows / (limit if encoders[0].head else PROBE_ROWS))
-    rows = len(range(0, task.info.train_rows, stride))
+    stride = math.ceil(fit_spec.info.train_rows / (limit if encoders[0].head else PROBE_ROWS))
+    rows = len(range(0, fit_spec.info.train_rows, stride))
     log.info("fitting the output layer on %s rows before fine-tuning", f"{rows:,}")
     rounds = min(MAX_ROUNDS, math.ceil(rows / (ROUND_ROWS * len(shards.handles))))
     batches: dict[tuple[int, int], tuple[Array, ...]] = {}
     counter = RowCounter("fitting the output layer on", rows)
     # A row's rounding depends on the other rows of its batch, and so on the number of shards.
-    step = 1 if task.training.virtual_workers else None
-    with backend.share((*remove_head(model, run.params), task.info)) as broadcast, show_count(counter):
+    step = 1 if fit_spec.training.virtual_workers else None
+    with backend.share((*remove_head(model, run.params), fit_spec.info)) as broadcast, show_count(counter):
         for k in range(rounds):
             compute = partial(_compute_output_layer_inputs, broadcast, stride, step, slice(k, None, rounds))
             batches |= (found := backend.tree_aggregate(shards, compute, operator.or_, 1))

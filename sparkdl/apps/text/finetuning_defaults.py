@@ -8,14 +8,14 @@ from typing import NamedTuple
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Layer
 from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.optim import AdamW, Polynomial, WarmUp
 from sparkdl.train.config import Training
 
-SOURCE = Source("fine-tuned encoders", __name__)
+SOURCE = SettingSource("fine-tuned encoders", __name__)
 EPOCHS = 2
 WARM_UP_FRACTION = 0.1
 # wider transformers get a proportionally lower rate

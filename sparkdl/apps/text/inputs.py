@@ -23,7 +23,7 @@ from sparkdl.data.text.encoders import (
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import BatchRule
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
@@ -59,7 +59,7 @@ class TextInputs(InputRecipe):
     def fill_defaults(self, net: Layer, info: DataInfo, given: FitComponents) -> FitComponents:
         return fill_finetuning_defaults(net, info, given)
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return finetuning_defaults.SOURCE if defaults.has_finetuned_encoder(spec) else defaults.SOURCE
 
     def adapt_optimizer(self, optimizer: Rule, info: DataInfo) -> Rule:
@@ -80,41 +80,41 @@ class TextInputs(InputRecipe):
     def check_network(self, net: Layer, info: DataInfo) -> None:
         networks.check_network_supports_columns(net, info)
 
-    def list_frozen_patterns(self, task: FitSpec) -> list[str]:
-        if not list_finetuned_encoders(task.info):
+    def list_frozen_patterns(self, fit_spec: FitSpec) -> list[str]:
+        if not list_finetuned_encoders(fit_spec.info):
             return []
-        return finetune.list_frozen_encoder_param_globs(task.model.net, task.info.shape)
+        return finetune.list_frozen_encoder_param_globs(fit_spec.model.net, fit_spec.info.shape)
 
-    def starts_from_prior(self, task: FitSpec) -> bool:
-        return defaults.starts_from_prior(task)
+    def starts_from_prior(self, fit_spec: FitSpec) -> bool:
+        return defaults.starts_from_prior(fit_spec)
 
     def initialize(
-        self, task: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
+        self, fit_spec: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
     ) -> tuple[FitSpec, dict[str, Array], dict[str, Any]]:
-        info = task.info
+        info = fit_spec.info
         if not (tuned := list_finetuned_encoders(info)):
-            return task, {}, {}
+            return fit_spec, {}, {}
         if not has_weights and not all(encoder.weights for encoder in tuned):
             raise ConfigError(
                 "A new network cannot reuse a fine-tuned encoder from another model's DataSpec, which lacks the "
                 "weights. Export model.get_encoder() to a folder, and name that folder as the column's encoder."
             )
-        prefixes = finetune.match_columns_to_encoders(task.model.net, info)
+        prefixes = finetune.match_columns_to_encoders(fit_spec.model.net, info)
         if checkpoint is not None:
             recorded = checkpoint.get_run_metadata("encoders")
-            prefixes = finetune.keep_checkpoint_pairing(task.model.net, info, prefixes, recorded)
-        pretrained = finetune.name_encoder_weights(task.model, tuned, prefixes)
+            prefixes = finetune.keep_checkpoint_pairing(fit_spec.model.net, info, prefixes, recorded)
+        pretrained = finetune.name_encoder_weights(fit_spec.model, tuned, prefixes)
         if has_weights or checkpoint is not None:
-            task = replace(task, info=drop_fine_tuned_encoder_weights(info))
-        return task, pretrained, {"encoders": prefixes}
+            fit_spec = replace(fit_spec, info=drop_fine_tuned_encoder_weights(info))
+        return fit_spec, pretrained, {"encoders": prefixes}
 
-    def prepare_training(self, task: FitSpec, run: TrainState, shards: Shards, backend: Backend) -> FitSpec:
+    def prepare_training(self, fit_spec: FitSpec, run: TrainState, shards: Shards, backend: Backend) -> FitSpec:
         # Only the encoders of a new model still hold their weights.
-        if pretrained := [encoder for encoder in list_finetuned_encoders(task.info) if encoder.weights]:
-            task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
+        if pretrained := [encoder for encoder in list_finetuned_encoders(fit_spec.info) if encoder.weights]:
+            fit_spec = replace(fit_spec, info=drop_fine_tuned_encoder_weights(fit_spec.info))
             if not run.step:
-                finetune.fit_output_layer(task, run, pretrained, shards, backend)
-        return task
+                finetune.fit_output_layer(fit_spec, run, pretrained, shards, backend)
+        return fit_spec
 
 
 TEXT_INPUTS = TextInputs()

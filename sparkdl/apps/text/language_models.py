@@ -35,7 +35,7 @@ from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.errors import DataError
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
 from sparkdl.nn.transforms.transfer import refreeze
@@ -46,7 +46,7 @@ from sparkdl.train import Metric, MetricSet
 
 log = logging.getLogger(__name__)
 
-SOURCE = Source("language models", __name__)
+SOURCE = SettingSource("language models", __name__)
 BATCH = 16
 UPDATES = 100  # which few rows approach by more epochs
 MAX_EPOCHS = 3
@@ -89,7 +89,7 @@ class LanguageModelRecipe(AdapterRecipe):
     min_batch = 64
     larger_batch_updates = 120  # 61 updates of 128 rows had a 13 % higher test loss
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return SOURCE
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:

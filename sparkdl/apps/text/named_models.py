@@ -27,7 +27,7 @@ from sparkdl.data.text.encoders import choose_model_task, declare_model_columns,
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import FitSpec
@@ -86,7 +86,7 @@ class NamedModelRecipe(AdapterRecipe):
     min_batch = 128
     larger_batch_updates = min_updates
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return finetuning_defaults.SOURCE
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:

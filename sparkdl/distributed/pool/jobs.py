@@ -82,7 +82,9 @@ class WorkerJobs:
         failures: For each rank, the number of workers lost since its last result.
     """
 
-    def __init__(self, task: FitSpec, size: int, backend: Backend, network: TransportOptions, stack: ExitStack) -> None:
+    def __init__(
+        self, fit_spec: FitSpec, size: int, backend: Backend, network: TransportOptions, stack: ExitStack
+    ) -> None:
         check_backend(backend)
         assert isinstance(backend, StartsSingleWorkers)
         reserve_descriptors(f"The driver of {size} workers", size, DESCRIPTORS * size)
@@ -96,8 +98,8 @@ class WorkerJobs:
         network = prepare_for_launch(network)
         options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         self._start_worker = stack.enter_context(backend.open_worker_launcher())
-        limit = compute_message_limit(task)
-        coordinator = Coordinator(identity, options, limit, schemas=build_answer_schemas(task), concurrent=size)
+        limit = compute_message_limit(fit_spec)
+        coordinator = Coordinator(identity, options, limit, schemas=build_answer_schemas(fit_spec), concurrent=size)
         self.coordinator = stack.enter_context(coordinator)
         self.driver = DriverAddress(group, (backend.driver_host, coordinator.port), network)
 

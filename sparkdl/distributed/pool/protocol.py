@@ -44,24 +44,24 @@ class Work(NamedTuple):
     share: int
 
 
-def build_answer_schemas(task: FitSpec) -> dict[str, MessageSchema]:
+def build_answer_schemas(fit_spec: FitSpec) -> dict[str, MessageSchema]:
     """Return the schemas of the messages that the workers of a fit send."""
     common = build_rank_message_schemas({})
     profile = {"profile": common[MessageKind.END].data["profile"]}
-    metrics = {"metrics": task.metrics.create_accumulator()}
-    length = StepVector.compute_buffer_length(task.model.layout)
+    metrics = {"metrics": fit_spec.metrics.create_accumulator()}
+    length = StepVector.compute_buffer_length(fit_spec.model.layout)
     return {kind: common[kind] for kind in (ALIVE, MessageKind.KERNELS, MessageKind.USAGE, MessageKind.FAILED)} | {
         MessageKind.HELLO: MessageSchema({"host": str, "pid": int, "parent": int}),
-        GRADIENT: MessageSchema(profile, metrics | {"vec": np.empty(length, task.training.dtype)}),
-        VALIDATE: MessageSchema(profile, {"metrics": task.evaluation_metrics.create_accumulator()}),
+        GRADIENT: MessageSchema(profile, metrics | {"vec": np.empty(length, fit_spec.training.dtype)}),
+        VALIDATE: MessageSchema(profile, {"metrics": fit_spec.evaluation_metrics.create_accumulator()}),
         BLOCK: MessageSchema(profile),
         READ: MessageSchema(),
         WRITE: MessageSchema(),
     }
 
 
-def compute_message_limit(task: FitSpec) -> int:
+def compute_message_limit(fit_spec: FitSpec) -> int:
     """Return the maximum size in bytes of the arrays in a message, in either direction. Shared rows vary in size."""
-    vector_bytes = StepVector.compute_buffer_length(task.model.layout) * np.dtype(task.training.dtype).itemsize
-    row_bytes = 2**31 if task.shared_rows else 0
-    return max(CHUNK_BYTES, vector_bytes + row_bytes + 8 * task.evaluation_metrics.accumulator_size)
+    vector_bytes = StepVector.compute_buffer_length(fit_spec.model.layout) * np.dtype(fit_spec.training.dtype).itemsize
+    row_bytes = 2**31 if fit_spec.shared_rows else 0
+    return max(CHUNK_BYTES, vector_bytes + row_bytes + 8 * fit_spec.evaluation_metrics.accumulator_size)

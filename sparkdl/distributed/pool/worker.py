@@ -80,8 +80,8 @@ class _Worker:
     A copied shard is a pair of files without names, so it disappears with the process even if that is killed.
     """
 
-    def __init__(self, task: FitSpec, handles: Sequence[ShardHandle], shares: int, stack: ExitStack) -> None:
-        self._task = task
+    def __init__(self, fit_spec: FitSpec, handles: Sequence[ShardHandle], shares: int, stack: ExitStack) -> None:
+        self._fit_spec = fit_spec
         self._handles = handles
         self._placement = Placement.from_rank_count(len(handles), ranges=shares)
         self._shares = shares
@@ -159,20 +159,20 @@ class _Worker:
 
     def _open_shard(self, shard: int) -> None:
         """Verify a shard's files against their checksums, and prepare to compute its shares."""
-        task = self._task
+        fit_spec = self._fit_spec
         handle = self._handles[shard]
         train, valid = (f"/dev/fd/{self._files[shard, number].fileno()}" for number in range(2))
         handle = handle._replace(train=handle.train._replace(path=train), valid=handle.valid._replace(path=valid))
-        whole = ShardWorker(task, ShardReader(handle, task.info))
+        whole = ShardWorker(fit_spec, ShardReader(handle, fit_spec.info))
         self._stack.callback(whole.close)
         ranges = whole.reader.slice_by_hash_range(self._shares)
         shares = self._placement.get_hash_ranges(shard)
-        if task.training.virtual_workers is not None:
+        if fit_spec.training.virtual_workers is not None:
             virtual = VirtualWorkers(whole)
             self._virtual |= dict.fromkeys(shares, virtual)
             workers = virtual._workers
         else:
-            workers = [ShardWorker(task, whole.reader, RowAssignment(i, *ranges[i])) for i in shares]
+            workers = [ShardWorker(fit_spec, whole.reader, RowAssignment(i, *ranges[i])) for i in shares]
             for worker in workers:
                 worker.threads = whole.threads  # the shares take turns, so each may use all cores
         self._by_share |= {worker.share.number: worker for worker in workers}

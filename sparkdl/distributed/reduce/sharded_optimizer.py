@@ -42,10 +42,10 @@ class ShardedOptimizerStep:
     `run.opt_state` shrinks to this rank's shard; `optimizer_state` reassembles the full state.
     """
 
-    def __init__(self, task: FitSpec, run: TrainState, comm: Transport, allreduce: Callable[[Array], None]) -> None:
-        self._task, self._run, self._comm, self._allreduce = task, run, comm, allreduce
-        layout = task.model.layout
-        self._bounds = compute_shard_boundaries(task.optimizer, layout, comm.size)
+    def __init__(self, fit_spec: FitSpec, run: TrainState, comm: Transport, allreduce: Callable[[Array], None]) -> None:
+        self._fit_spec, self._run, self._comm, self._allreduce = fit_spec, run, comm, allreduce
+        layout = fit_spec.model.layout
+        self._bounds = compute_shard_boundaries(fit_spec.optimizer, layout, comm.size)
         own = slice(self._bounds[comm.rank], self._bounds[comm.rank + 1])
         segments = tuple(restrict_segments_to_range(layout, own))
         self._own = ParameterShard(own, segments, self._compute_global_gradient_norm)
@@ -65,8 +65,8 @@ class ShardedOptimizerStep:
 
     def update_and_gather(self, sums: StepVector) -> StepStats:
         """Update this rank's parameter shard after `scatter_sums`, then allgather the parameters in place."""
-        mean = sums.average_gradient_in_place(sums.gradient[self._own.where], divisor=self._task.divisor)
-        summary = apply_update(self._task, self._run, sums, mean, self._own)
+        mean = sums.average_gradient_in_place(sums.gradient[self._own.where], divisor=self._fit_spec.divisor)
+        summary = apply_update(self._fit_spec, self._run, sums, mean, self._own)
         allgather(self._comm, self._run.params[: self._bounds[-1]], self._bounds)
         return summary
 

@@ -71,15 +71,15 @@ class LastRefit:
     recipe: Mapping[str, Any] | None = None
 
     @classmethod
-    def from_fit(cls, task: FitSpec, model: TrainedModel, statistics: Mapping[str, Any], rows: int) -> LastRefit:
+    def from_fit(cls, fit_spec: FitSpec, model: TrainedModel, statistics: Mapping[str, Any], rows: int) -> LastRefit:
         """Record a fit from scratch: its hyperparameters, and the column ranges in the reference `statistics`."""
         columns = ReferenceStatistics.from_json(statistics).columns
         histograms = {name: d for name, d in columns.items() if isinstance(d, NumericHistogram)}
         ranges = {name: (d.low, d.high) for name, d in histograms.items() if d.low is not None and d.high is not None}
         empty = [name for name, d in columns.items() if d.missing == d.total_row_count]
         untyped = [name for name in empty if isinstance(columns[name], NumericHistogram)]
-        lr, batch_size = task.update_settings or (task.optimizer.lr, task.training.batch_size)
-        epochs = min(max(len(model.history), 1), int(task.training.epochs))
+        lr, batch_size = fit_spec.update_settings or (fit_spec.optimizer.lr, fit_spec.training.batch_size)
+        epochs = min(max(len(model.history), 1), int(fit_spec.training.epochs))
         facts = cls(rows, lr, int(batch_size), ranges, empty, untyped=untyped, epochs=epochs)
         settings: Mapping[str, Setting] = model.settings or {}
         if "optimizer.name" not in settings or settings["optimizer.name"].source != networks.SOURCE.name:

@@ -215,9 +215,9 @@ class AdaptiveTrainer:
         rows = selection.rows.train if is_read else selection.read_history(self._lake)
         tasks = list[FitSpec]()
 
-        def on_start(task: FitSpec) -> None:
+        def on_start(fit_spec: FitSpec) -> None:
             self._phases.begin("train")
-            tasks.append(task)
+            tasks.append(fit_spec)
 
         model = fit_unless_interrupted(
             self._config,

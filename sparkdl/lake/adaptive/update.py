@@ -26,7 +26,7 @@ from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.lake.adaptive.mixture import widen
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.adaptive.rehearsal import Rehearsal
@@ -60,7 +60,7 @@ class Memory(NamedTuple):
     old_ratio: float = 3.0
 
 
-SOURCE = Source("short updates in retraining", __name__)
+SOURCE = SettingSource("short updates in retraining", __name__)
 SLOW = Memory("slow", math.inf, 0.0015)
 FAST = Memory("fast", 0.8, 0.005)
 SINGLE = Memory("single", math.inf, 0.0015, old_rows=2_000, old_ratio=2.0)

@@ -40,9 +40,9 @@ class OptimizerState(Callback):
         self._final = dict[str, Array]()
         self._layout: Layout | None = None
 
-    def set_layout(self, task: FitSpec) -> None:
+    def set_layout(self, fit_spec: FitSpec) -> None:
         """Remember the names, shapes and offsets of the model's parameters. Call this before training starts."""
-        self._layout = task.model.layout
+        self._layout = fit_spec.model.layout
 
     def begin(self, run: TrainState) -> None:
         """Initialize the optimizer state from that of the previous model version, unless resuming from a checkpoint."""

@@ -22,7 +22,7 @@ from sparkdl.credentials import redact
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
 from sparkdl.data.text.encoders import EncoderLoadError
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import sample_partitions
@@ -99,10 +99,10 @@ def train_candidate(
             before = read_optimizer_state(registry.files, posixpath.join(parent_version.folder, OPTIMIZER))
         optimizer = OptimizerState(before)
 
-    def on_training_start(task: FitSpec) -> None:
+    def on_training_start(fit_spec: FitSpec) -> None:
         phases.begin("train")
         if optimizer is not None:
-            optimizer.set_layout(task)
+            optimizer.set_layout(fit_spec)
 
     phases.begin("read")
     try:
@@ -168,7 +168,7 @@ def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> Trained
         # A version scores only rows that are later than its own, which find no period's statistics.
         spec = overrides.get("spec") or config.resolve_spec()
         overrides["spec"] = replace(spec, period_statistics=bool(spec.period_statistics))
-    options.setdefault("source", Source("retraining", __name__))
+    options.setdefault("source", SettingSource("retraining", __name__))
     try:
         model = fit_from_config(config, rows, overrides=overrides, **options)
     except EncoderLoadError as e:

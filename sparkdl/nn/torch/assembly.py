@@ -20,7 +20,7 @@ from sparkdl.nn.operators.program import DOUBLE, Argument, Variable, iter_refere
 from sparkdl.nn.torch.branches import Point, cover_sizes
 from sparkdl.nn.torch.buffer_rules import assign_rules
 from sparkdl.nn.torch.calling import Arrangement, Call
-from sparkdl.nn.torch.capture import Capture, Source, UnsupportedModuleError, capture
+from sparkdl.nn.torch.capture import Capture, ModuleSource, UnsupportedModuleError, capture
 from sparkdl.nn.torch.converter import name_dtype
 from sparkdl.nn.torch.isolation import NARROW, Snapshot, isolate, start_training
 from sparkdl.nn.torch.own_loss import split_off_loss
@@ -45,7 +45,7 @@ class Imported(NamedTuple):
     """
 
     graph: OperatorGraph
-    source: Source
+    source: ModuleSource
     programs: tuple[Program, Program]
     loss: OperatorGraph | None
     returns_predictions: bool
@@ -65,7 +65,7 @@ def import_for_examples(module: Any, examples: Sequence[Any]) -> OperatorGraph:
     return import_module(module, Arrangement(inputs, Call(tuple(range(len(inputs)))))).graph
 
 
-def describe_source(module: Any, arrangement: Arrangement) -> Source:
+def describe_source(module: Any, arrangement: Arrangement) -> ModuleSource:
     """Name the inputs after the arguments of `forward`, and find the precision. Raise ValueError for lazy layers."""
     if any(map(torch.nn.parameter.is_lazy, list_own_tensors(module).values())):
         raise UnsupportedModuleError(
@@ -78,7 +78,7 @@ def describe_source(module: Any, arrangement: Arrangement) -> Source:
     renamed = {x.name: name for x, name in zip(arrangement.inputs, names, strict=True)}
     named_inputs = zip(arrangement.inputs, names, strict=True)
     inputs = [replace(x, name=name, length_of=x.length_of and renamed[x.length_of]) for x, name in named_inputs]
-    return Source(module, arrangement.call, inputs, like, any(t.dtype in NARROW for t in floats))
+    return ModuleSource(module, arrangement.call, inputs, like, any(t.dtype in NARROW for t in floats))
 
 
 def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype: Any = None) -> Imported:
@@ -175,7 +175,7 @@ def _limit_length(x: Argument, captures: Sequence[Capture], running: Sequence[Se
 
 
 def _describe_variables(
-    source: Source, state: State, arrays: dict[str, tuple[Array, bool]], programs: Sequence[Program]
+    source: ModuleSource, state: State, arrays: dict[str, tuple[Array, bool]], programs: Sequence[Program]
 ) -> list[Variable]:
     """Describe the tensors, given the programs of the branches in training mode."""
     own_dtype = source.like.dtype

@@ -20,7 +20,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.operator_graph import UPDATE
 from sparkdl.nn.operators.fusion import fuse_steps
 from sparkdl.nn.operators.guards import ROWS, Branch, Guard, iter_leaves
-from sparkdl.nn.torch.capture import BATCH_SIZE, Capture, Source, capture, resize_inputs
+from sparkdl.nn.torch.capture import BATCH_SIZE, Capture, ModuleSource, capture, resize_inputs
 from sparkdl.nn.torch.comparing import MIN_NORM, NARROW_TOLERANCE, TOLERANCE, measure_error, view_as_array
 from sparkdl.nn.torch.draws import ControlledDraws, RestartingGenerator
 from sparkdl.nn.torch.programs import Program, State, convert_capture
@@ -57,7 +57,7 @@ class Coverage(NamedTuple):
     running: list[Point]
 
 
-def cover_sizes(source: Source, first: Capture, program: Program, state: State, train: bool) -> Coverage:
+def cover_sizes(source: ModuleSource, first: Capture, program: Program, state: State, train: bool) -> Coverage:
     """Find the branches of a module that is in the mode `train`, and inside `isolate`."""
     found = Coverage([Branch(train, first.guards)], [], [], [])
     known = list(first.guards)
@@ -94,7 +94,7 @@ def _holds(guards: Iterable[Guard], point: Point) -> bool:
     return all(guard.holds(point) for guard in guards)
 
 
-def _list_points(source: Source, guards: Sequence[Guard]) -> Iterator[Point]:
+def _list_points(source: ModuleSource, guards: Sequence[Guard]) -> Iterator[Point]:
     """Yield sizes on both sides of each guard, roughly in ascending order."""
     lengths = {x.length_of: x.shape[x.varying_axis] for x in source.inputs if x.varying_axis is not None}
     typical = {ROWS: BATCH_SIZE, **lengths}
@@ -121,7 +121,7 @@ def _find_flips(guard: Guard, name: str, typical: Point) -> Iterator[int]:
             yield bisect.bisect_left(range(high), True, low, key=lambda size: holds(size) == outcome)
 
 
-def _compare(source: Source, program: Program, state: State, train: bool, point: Point) -> Outcome:
+def _compare(source: ModuleSource, program: Program, state: State, train: bool, point: Point) -> Outcome:
     """Run the module and the exported steps on random inputs of the given sizes."""
     arguments = resize_inputs(source.inputs, point)
     growth = max(math.prod(new.shape) / math.prod(old.shape) for new, old in zip(arguments, source.inputs, strict=True))
@@ -136,7 +136,9 @@ def _compare(source: Source, program: Program, state: State, train: bool, point:
     return outcome
 
 
-def _compare_on(source: Source, program: Program, state: State, train: bool, inputs: Mapping[str, Array]) -> Outcome:
+def _compare_on(
+    source: ModuleSource, program: Program, state: State, train: bool, inputs: Mapping[str, Array]
+) -> Outcome:
     """Compare the outputs and, in training, the changes of all buffers and the gradients of the small parameters."""
     stored = {name: view_as_array(tensor) for name, tensor in state.tensors.items()}
     old = {UPDATE + name: view_as_array(buffer).copy() for name, buffer in source.module.named_buffers() if train}
@@ -176,7 +178,9 @@ def _choose_differentiated(state: State, inputs: Mapping[str, Array]) -> list[st
     return [name for name, size in sizes.items() if size <= limit] or floats[:1]
 
 
-def _export(source: Source, first: Program, state: State, train: bool, point: Point, found: Coverage) -> Branch | None:
+def _export(
+    source: ModuleSource, first: Program, state: State, train: bool, point: Point, found: Coverage
+) -> Branch | None:
     """Export the branch of the given sizes, and add its program to `found`. Return None if that is impossible."""
     if source.call.labels or len(found.programs) >= MAX_EXPORTS:  # a module's own loss is cut from only one graph
         return None

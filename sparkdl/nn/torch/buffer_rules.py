@@ -12,7 +12,7 @@ from sparkdl._typing import Array
 from sparkdl.nn.containers.operator_graph import NORMALIZATIONS, UPDATE
 from sparkdl.nn.operators.buffers import HIGH, HIGH_DIGITS
 from sparkdl.nn.operators.program import DOUBLE, REFERENCE, Step, Variable, iter_references, remove_unused_steps
-from sparkdl.nn.torch.capture import Source
+from sparkdl.nn.torch.capture import ModuleSource
 from sparkdl.nn.torch.comparing import view_as_array
 from sparkdl.nn.torch.programs import Program
 from sparkdl.nn.torch.trials import draw_inputs, run_program
@@ -23,7 +23,7 @@ MAX_STEP_COUNT = 1 << 20  # a counter of steps that starts below this stays exac
 
 
 def assign_rules(
-    source: Source, programs: Sequence[Program], variables: Sequence[Variable], values: Mapping[str, Array]
+    source: ModuleSource, programs: Sequence[Program], variables: Sequence[Variable], values: Mapping[str, Array]
 ) -> Iterator[Variable]:
     """Yield the variables with the rule and the width of each buffer, and the further digits of the wide ones.
 
@@ -67,7 +67,7 @@ def _adds_sum(program: Program, name: str) -> bool:
     return update.operator in SUMS
 
 
-def _measure_changes(source: Source, program: Program, values: Mapping[str, Array]) -> list[dict[str, Array]]:
+def _measure_changes(source: ModuleSource, program: Program, values: Mapping[str, Array]) -> list[dict[str, Array]]:
     """Return the changes of the buffers on a batch, and on the same rows twice."""
     if not program.updated:
         return [{}, {}]
@@ -88,7 +88,7 @@ def _measure_changes(source: Source, program: Program, values: Mapping[str, Arra
     return changes
 
 
-def _counts_steps(source: Source, program: Program, name: str, value: Array, change: Array) -> bool:
+def _counts_steps(source: ModuleSource, program: Program, name: str, value: Array, change: Array) -> bool:
     """Return whether a buffer is a small integer that grows by at most 1 per step, whatever the rows."""
     steps = remove_unused_steps([s for s in program.steps if s.operator != "assert_async"], [UPDATE + name])
     reads_rows = {read for step in steps for read in iter_references(step.args)} & {x.name for x in source.inputs}

@@ -68,7 +68,7 @@ class _ExportableCalls(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         return EXPORTABLE_FORMS.get(function, function)(*args, **kwargs or {})
 
 
-class Source(NamedTuple):
+class ModuleSource(NamedTuple):
     """What to capture.
 
     Attributes:
@@ -111,7 +111,7 @@ class Capture(NamedTuple):
 class _Wrapper(torch.nn.Module):  # type: ignore[misc]
     """Flattens a module's outputs, and rejects backward passes that the exported graph would lose."""
 
-    def __init__(self, source: Source, calls_eval: bool) -> None:
+    def __init__(self, source: ModuleSource, calls_eval: bool) -> None:
         super().__init__()
         self.module = source.module
         state = PythonState(source.module, source.watched)
@@ -161,7 +161,7 @@ def resize_inputs(arguments: Sequence[Argument], sizes: Mapping[str, int] | None
     return resized
 
 
-def capture(source: Source, train: bool) -> Capture:
+def capture(source: ModuleSource, train: bool) -> Capture:
     """Export a module in one mode, with a dynamic batch axis. Raise ValueError if that fails.
 
     What `eval()` does to the weights, such as merging an adapter, becomes part of the graph for evaluation.
@@ -175,7 +175,7 @@ def capture(source: Source, train: bool) -> Capture:
     return _export(source, calls_eval=False)
 
 
-def _export(source: Source, calls_eval: bool) -> Capture:
+def _export(source: ModuleSource, calls_eval: bool) -> Capture:
     module = source.module
     rows = BATCH_SIZE if source.sizes is None else source.sizes[ROWS]
     examples = make_examples(resize_inputs(source.inputs, source.sizes), source.like, rows, torch.empty)  # never read
@@ -212,7 +212,7 @@ def _export(source: Source, calls_eval: bool) -> Capture:
     return Capture(program, sizes, lost, trained, tuple(guards), state.stores_sizes)
 
 
-def _check_sizes(source: Source, sizes: Sizes, tests: SizeTests) -> None:
+def _check_sizes(source: ModuleSource, sizes: Sizes, tests: SizeTests) -> None:
     """Reject the conditions on sizes that come from PyTorch's operators, and not from the module's own tests."""
     module = source.module
     least, most = sizes.find_bounds(ROWS)
@@ -249,7 +249,7 @@ def locate_class(owner: Any) -> str:
     return "." if code is None else f'.\n  File "{code.co_filename}", line {code.co_firstlineno}'
 
 
-def _explain_failure(source: Source, inputs: Sequence[Any], error: Exception) -> InvalidValueError:
+def _explain_failure(source: ModuleSource, inputs: Sequence[Any], error: Exception) -> InvalidValueError:
     module = source.module
     name = type(module).__name__
     where = locate("".join(traceback.format_tb(error.__traceback__)))

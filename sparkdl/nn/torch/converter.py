@@ -27,7 +27,7 @@ from torch.fx.node import map_arg
 from sparkdl.nn.operators.guards import ROWS
 from sparkdl.nn.operators.program import DOUBLE, REFERENCE, Step
 from sparkdl.nn.operators.registry import OPERATORS
-from sparkdl.nn.torch.capture import Source, locate
+from sparkdl.nn.torch.capture import ModuleSource, locate
 from sparkdl.nn.torch.isolation import NARROW
 from sparkdl.nn.torch.sizes import Sizes
 
@@ -93,7 +93,7 @@ class Converter:
         roots: The references to the batch size and to the lengths, by their names in `Sizes`.
     """
 
-    def __init__(self, source: Source, sizes: Sizes) -> None:
+    def __init__(self, source: ModuleSource, sizes: Sizes) -> None:
         self.steps: list[Step] = []
         self.nodes: list[Any] = []
         self.examples: dict[str, Any] = {}

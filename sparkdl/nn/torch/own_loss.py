@@ -16,7 +16,7 @@ from sparkdl.nn.operators.fusion import fuse_steps
 from sparkdl.nn.operators.guards import ROWS
 from sparkdl.nn.operators.lookups import REARRANGING
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step, Variable, iter_references, remove_unused_steps
-from sparkdl.nn.torch.capture import Source, UnsupportedModuleError, locate_class
+from sparkdl.nn.torch.capture import ModuleSource, UnsupportedModuleError, locate_class
 from sparkdl.nn.torch.converter import name_dtype
 from sparkdl.nn.torch.programs import Program
 from sparkdl.nn.torch.sizes import Sizes
@@ -34,7 +34,7 @@ class Cut(NamedTuple):
 
 
 def split_off_loss(
-    source: Source, programs: Sequence[Program], sizes: Sequence[Sizes], variables: Sequence[Variable]
+    source: ModuleSource, programs: Sequence[Program], sizes: Sequence[Sizes], variables: Sequence[Variable]
 ) -> Cut:
     """Split the programs of both modes, whose outputs are the loss and optionally the predictions.
 
@@ -53,7 +53,7 @@ def split_off_loss(
 class _Cutter:
     """Copies steps into the loss, backwards from its result, until it meets values that the network can return."""
 
-    def __init__(self, source: Source, program: Program, sizes: Sizes, variables: Sequence[Variable]) -> None:
+    def __init__(self, source: ModuleSource, program: Program, sizes: Sizes, variables: Sequence[Variable]) -> None:
         self._source = source
         self._program = program
         self._sizes = sizes

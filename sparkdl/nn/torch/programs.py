@@ -11,7 +11,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.operator_graph import UPDATE
 from sparkdl.nn.operators.guards import ROWS
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step, remove_unused_steps
-from sparkdl.nn.torch.capture import Capture, Source, UnsupportedModuleError, resize_inputs
+from sparkdl.nn.torch.capture import Capture, ModuleSource, UnsupportedModuleError, resize_inputs
 from sparkdl.nn.torch.converter import UNSUPPORTED, Converter, Value, name_dtype
 from sparkdl.nn.torch.cost import estimate_cost
 
@@ -67,7 +67,7 @@ def list_own_tensors(module: Any) -> dict[str, Any]:
 
 
 def convert_capture(
-    source: Source, captured: Capture, state: State, train: bool, expected: Sequence[Argument] = ()
+    source: ModuleSource, captured: Capture, state: State, train: bool, expected: Sequence[Argument] = ()
 ) -> Program:
     """Convert an exported program. Raise ValueError if its outputs or its operators are not supported.
 
@@ -111,7 +111,7 @@ def convert_capture(
 
 
 def _add_outputs(
-    source: Source, captured: Capture, converter: Converter, results: Any, expected: Sequence[Argument]
+    source: ModuleSource, captured: Capture, converter: Converter, results: Any, expected: Sequence[Argument]
 ) -> list[Argument]:
     title = type(source.module).__name__
     if expected and len(expected) != len(results):

@@ -18,7 +18,7 @@ from sparkdl.nn.containers.operator_graph import UPDATE
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Argument, Interpreter, remove_unused_steps
 from sparkdl.nn.operators.registry import Run
-from sparkdl.nn.torch.capture import BATCH_SIZE, Capture, Source
+from sparkdl.nn.torch.capture import BATCH_SIZE, Capture, ModuleSource
 from sparkdl.nn.torch.comparing import view_as_array
 from sparkdl.nn.torch.draws import RestartingGenerator
 from sparkdl.nn.torch.isolation import Snapshot
@@ -73,7 +73,7 @@ def run_program(
 
 
 def run_module(
-    source: Source, state: State, inputs: Mapping[str, Array], differentiated: Sequence[str] = ()
+    source: ModuleSource, state: State, inputs: Mapping[str, Array], differentiated: Sequence[str] = ()
 ) -> dict[str, Array]:
     """Return the module's outputs and gradients, as `run_program` does."""
     tensors = {name: torch.tensor(x, device=source.like.device) for name, x in inputs.items()}
@@ -94,7 +94,7 @@ def run_module(
     return {name: view_as_array(tensor) for name, tensor in results.items()}
 
 
-def describe_growing_attributes(source: Source, state: State, captured: Capture) -> list[str]:
+def describe_growing_attributes(source: ModuleSource, state: State, captured: Capture) -> list[str]:
     """Describe the attributes that a second equal batch changes. A count of rows does, unlike a stored batch size."""
     inputs = draw_inputs(source.inputs, BATCH_SIZE, view_as_array(source.like).dtype, has_zeros=False)
     with vary_state(source, state), contextlib.suppress(Exception):  # the random inputs may be invalid
@@ -107,7 +107,7 @@ def describe_growing_attributes(source: Source, state: State, captured: Capture)
 
 
 @contextlib.contextmanager
-def vary_state(source: Source, state: State) -> Iterator[None]:
+def vary_state(source: ModuleSource, state: State) -> Iterator[None]:
     """Give the small parameters and the running statistics random changes, and undo all changes to the module."""
     snapshot = Snapshot(source.module, *source.watched)
     rng = np.random.default_rng(0)

@@ -49,13 +49,13 @@ class LockstepSteps(ReducerSteps):
             broadcast(context.comm, context.run.epoch_metrics[self._global_sums])
 
     def evaluate(self, params: Array) -> Array:
-        task = self.context.task
-        if not shares_negatives(task.model.loss):
+        fit_spec = self.context.task
+        if not shares_negatives(fit_spec.model.loss):
             return super().evaluate(params)
         worker = self.context.worker
-        sums, rest = evaluate_whole_groups(task, worker.reader, self.parameters())
+        sums, rest = evaluate_whole_groups(fit_spec, worker.reader, self.parameters())
         self.allreduce(sums)
-        return np.add(sums, evaluate_groups(task.metrics, worker.negatives.gather(rest)[0]))
+        return np.add(sums, evaluate_groups(fit_spec.metrics, worker.negatives.gather(rest)[0]))
 
     def reduce_metric_sums(self, sums: Array) -> Array:
         total = super().reduce_metric_sums(sums)

@@ -64,12 +64,12 @@ class CompressedTrainer(AllReduceSteps):
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext, compressor: Compressor) -> None:
         super().__init__(algorithm, sync_batch_norm, context, is_replicated=False)
-        task = context.task
-        summed = [(self._reducer, task.model.layout.trainable_segments)]
+        fit_spec = context.task
+        summed = [(self._reducer, fit_spec.model.layout.trainable_segments)]
         dtype = context.run.params.dtype
-        self._compressed = reduction.CompressedGradientReducer(compressor, summed, dtype, task.training.seed)
+        self._compressed = reduction.CompressedGradientReducer(compressor, summed, dtype, fit_spec.training.seed)
         states = self._compressed.compressor_states
-        reduction.restore_compressor_states(states, context, legacy_residual_divisor=task.count_rows_in_step(0))
+        reduction.restore_compressor_states(states, context, legacy_residual_divisor=fit_spec.count_rows_in_step(0))
 
     def reduce_gradient(self, own: StepGradient) -> StepGradient:
         self.allreduce(own.sums.buffers_and_totals)  # compression needs the total sample weight first

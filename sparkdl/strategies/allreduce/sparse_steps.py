@@ -87,9 +87,9 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
-        task = context.task
-        assert task.sparse_embeddings is not None
-        self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, context.comm.size)
+        fit_spec = context.task
+        assert fit_spec.sparse_embeddings is not None
+        self._shards = RoundRobinEmbeddingSharding(fit_spec.model, fit_spec.sparse_embeddings, context.comm.size)
 
     def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, Array]:
         self._lookup = ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, needed)

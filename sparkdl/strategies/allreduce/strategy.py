@@ -74,10 +74,12 @@ class AllReduce(PeerStrategy):
         options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
         return [name for name, enabled in options.items() if enabled]
 
-    def _count_fallback_workers(self, task: FitSpec, workers: int) -> int:
-        layout = task.model.layout
+    def _count_fallback_workers(self, fit_spec: FitSpec, workers: int) -> int:
+        layout = fit_spec.model.layout
         if self.sync_batch_norm and layout.size > layout.num_trainable:  # the fallback cannot share the statistics
-            return min(workers, max(1, task.count_rows_in_step(0) // task.training.accumulate // MIN_BATCH_NORM_ROWS))
+            return min(
+                workers, max(1, fit_spec.count_rows_in_step(0) // fit_spec.training.accumulate // MIN_BATCH_NORM_ROWS)
+            )
         return workers
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
@@ -137,5 +139,5 @@ class AllReduce(PeerStrategy):
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
         return SimulatedAllReduce(self.algorithm, bucket_bytes, self.compressor)
 
-    def _exchanges_all_to_all(self, task: FitSpec) -> bool:
-        return task.training.virtual_workers is not None or self.compressor.route == "two_phase"
+    def _exchanges_all_to_all(self, fit_spec: FitSpec) -> bool:
+        return fit_spec.training.virtual_workers is not None or self.compressor.route == "two_phase"

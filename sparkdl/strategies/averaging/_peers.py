@@ -111,22 +111,24 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
 
     def __init__(self, strategy: RoundOptions, context: WorkerContext, replicas: RankPlacement) -> None:
         super().__init__(context, strategy.algorithm)
-        task = context.task
+        fit_spec = context.task
         run = context.run
-        layout = task.model.layout
+        layout = fit_spec.model.layout
         self._strategy = strategy
         self._m = layout.num_trainable
         self._replicas = len(replicas.ranks_by_host)
         self._members = _Members(context, replicas)
         # The moving average follows the global weights, so local steps leave it alone.
-        without_ema = replace(task, training=replace(task.training, ema_decay=None))
+        without_ema = replace(fit_spec, training=replace(fit_spec.training, ema_decay=None))
         self._local_task = adapt_to_replicas(without_ema, self._replicas, self._members.ranks)
         self._compressed: CompressedGradientReducer | None = None
         self._sum_state = self._choose_sum(max(strategy.bits, STATE_BITS))
         self._sum_changes = self._choose_sum(strategy.bits)
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
-            compressed = CompressedGradientReducer(strategy.compressor, summed, run.params.dtype, task.training.seed)
+            compressed = CompressedGradientReducer(
+                strategy.compressor, summed, run.params.dtype, fit_spec.training.seed
+            )
             restore_compressor_states(compressed.compressor_states, context)
             self._compressed = compressed
             self._sum_changes = lambda change: compressed.sum_over_ranks(change, run.step)
@@ -143,25 +145,27 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
         if not context.restore_rank_state(self._get_local_state_arrays()) and strategy.elastic is None:
             self._shared[...] = run.params  # the number of ranks has changed: restart from the average
         self._changed: ChangedEmbeddingRowTracker | None = None
-        if task.sparse_embeddings is not None and strategy.elastic is None and self._compressed is None:
-            self._changed = ChangedEmbeddingRowTracker(task.model, task.sparse_embeddings, run.params, self._shared)
+        if fit_spec.sparse_embeddings is not None and strategy.elastic is None and self._compressed is None:
+            self._changed = ChangedEmbeddingRowTracker(
+                fit_spec.model, fit_spec.sparse_embeddings, run.params, self._shared
+            )
 
     def _run_step(self, epoch: int, index: int) -> StepStats:
-        task = self.context.task
+        fit_spec = self.context.task
         step = self.context.run.step
         if step < self._strategy.start_step:
             compute = partial(self._compute_gradient, None, epoch, index)
             allreduce = partial(self._sum_gradients, self._allreduce_gradient)
             return ring_allreduce.step(compute, allreduce, self._update_synchronously)
         # The moving average advances only with a round. If there is one, rounds therefore also end with each epoch.
-        t = index if task.training.ema_decay else step
+        t = index if fit_spec.training.ema_decay else step
         steps = range(max(step - t % self._strategy.period, self._strategy.start_step), step + 1)
-        period = 1 if task.training.ema_decay and index + 1 == task.steps_per_epoch else self._strategy.period
+        period = 1 if fit_spec.training.ema_decay and index + 1 == fit_spec.steps_per_epoch else self._strategy.period
         compute = partial(self._compute_gradient, None if self._changed is None else self._members, epoch, index)
         end_round = partial(self._communicate, self._end_round, steps)
         stats = model_averaging.step(compute, self._update_replica, end_round, t, period)
         self._changed_rows = None if self._changed is None else self._changed.rows
-        return stats._replace(rows=task.count_rows_in_step(index))
+        return stats._replace(rows=fit_spec.count_rows_in_step(index))
 
     def parameters(self) -> Array:
         """Return the weighted average of all workers' parameters, or the center variable of elastic averaging."""
@@ -215,11 +219,11 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
 
     def _update_replica(self, own: StepGradient) -> StepStats:
         """Update this rank's replica with the gradients of the ranks that share the replica."""
-        task = self._local_task
-        self._weight += task.divisor(own.sums.sample_weight_sum, own.sums.num_rows)
+        fit_spec = self._local_task
+        self._weight += fit_spec.divisor(own.sums.sample_weight_sum, own.sums.num_rows)
         if self._changed is not None and own.working is not None:
             self._changed.add(own.working)
-        return self._members.reduce_gradient(own).apply(task, self.context.run)
+        return self._members.reduce_gradient(own).apply(fit_spec, self.context.run)
 
     def _end_round(self, steps: range) -> None:
         """Combine the workers' weights, buffers and optimizer state after `steps`, in place. Collective."""

@@ -129,7 +129,7 @@ class DriverAveragingTrainer(DriverSteps):
         with self._state.restrict_to_embedding_rows(working) as state:
             start = np.concatenate([state.shared, *state.slots.values()])
             with loop.time_phase("job"), loop.save_if_failing(), self._backend.share(start) as shared:
-                job = functools.partial(_run_round, self._task, shared, plan)
+                job = functools.partial(_run_round, self._fit_spec, shared, plan)
                 part = self._aggregate(job, start.nbytes, self._pace)
             job_s = time.perf_counter() - started
             with loop.time_phase("update"):
@@ -151,14 +151,14 @@ class DriverAveragingTrainer(DriverSteps):
         return self._backend.tree_aggregate(self._shards, fn, _add_results, depth, pace)
 
     def _plan_round(self, epoch: int, index: int) -> _Round:
-        task = self._loop.task
+        fit_spec = self._loop.task
         run = self._loop.run
         steps = self._list_steps(run.step, epoch, index)
-        position = divmod(epoch * task.steps_per_epoch + steps.indices.stop, task.steps_per_epoch)
+        position = divmod(epoch * fit_spec.steps_per_epoch + steps.indices.stop, fit_spec.steps_per_epoch)
         following = self._list_steps(run.step + len(steps.indices), *position)
         rows = self._listed_rows.get(steps)
-        if rows is None and task.sparse_embeddings is not None:
-            rows = self._aggregate(functools.partial(_list_rows, self._task, steps), 0, AdaptiveTimeout()).rows
+        if rows is None and fit_spec.sparse_embeddings is not None:
+            rows = self._aggregate(functools.partial(_list_rows, self._fit_spec, steps), 0, AdaptiveTimeout()).rows
         slots = list(self._state.slots)
         counts = {name: slot for name, slot in without_average(run.opt_state).items() if name not in slots}
         return _Round(steps, following, rows, slots, counts, run.get_progress_counters(), run.schedule_state)
@@ -170,13 +170,13 @@ class DriverAveragingTrainer(DriverSteps):
     def _apply_round(self, state: AveragingRoundState, sums: list[Array], steps: range) -> StepStats:
         """Update the global model in place from the workers' summed results, which `_Round.split` has divided."""
         rounds = self._rounds
-        task = self._loop.task
+        fit_spec = self._loop.task
         run = self._loop.run
         change, *slots, totals = sums
         loss, weight, rows, skipped = totals.tolist()
-        lr = compute_mean_learning_rate(task, run, steps)
-        with state.track_moving_average(task, steps):
-            if (divisor := task.divisor(weight, rows)) > 0:
+        lr = compute_mean_learning_rate(fit_spec, run, steps)
+        with state.track_moving_average(fit_spec, steps):
+            if (divisor := fit_spec.divisor(weight, rows)) > 0:
                 outer_step = functools.partial(state.step_outer, rounds.outer, lr, len(self._shards.handles))
                 apply_mean_change(state.params, state.shared, change / divisor, outer_step)
                 for slot, total in zip(state.slots.values(), slots, strict=True):
@@ -188,10 +188,10 @@ class DriverAveragingTrainer(DriverSteps):
         return StepStats(loss, weight, int(rows), lr, 0.0)
 
 
-def _select_rows(task: FitSpec, rows: Array | None) -> EmbeddingWorkingSet | None:
-    if rows is None or task.sparse_embeddings is None:
+def _select_rows(fit_spec: FitSpec, rows: Array | None) -> EmbeddingWorkingSet | None:
+    if rows is None or fit_spec.sparse_embeddings is None:
         return None
-    return EmbeddingWorkingSet(task.model, task.sparse_embeddings, rows)
+    return EmbeddingWorkingSet(fit_spec.model, fit_spec.sparse_embeddings, rows)
 
 
 def _add_results(a: PartialResult, b: PartialResult) -> PartialResult:
@@ -216,35 +216,35 @@ def _run_round(
     return part._replace(rows=_list_rows(task, plan.following, shard).rows)
 
 
-def _train_locally(task: FitSpec, start: Array, plan: _Round, shard: ShardHandle) -> PartialResult:
+def _train_locally(fit_spec: FitSpec, start: Array, plan: _Round, shard: ShardHandle) -> PartialResult:
     """Train a copy of the broadcast state on one shard.
 
     The result's vector holds the change of the weights and the new optimizer state, both times the sum of the steps'
     divisors. The sums of the loss, the sample weights, the rows and the skipped steps follow.
     """
     started = time.perf_counter()
-    worker = get_cached_shard_worker(task, shard)
-    layout = task.model.layout
-    working = _select_rows(task, plan.rows)
-    params, *slots, _ = plan.split((working or task.model).layout, start)
+    worker = get_cached_shard_worker(fit_spec, shard)
+    layout = fit_spec.model.layout
+    working = _select_rows(fit_spec, plan.rows)
+    params, *slots, _ = plan.split((working or fit_spec.model).layout, start)
     opt_state = {n: _expand(working, slot, layout.num_trainable) for n, slot in zip(plan.slots, slots, strict=True)}
     opt_state |= {name: count.copy() for name, count in plan.counts.items()}
     run = TrainState(_expand(working, params, layout.size), opt_state, schedule_state=dict(plan.schedule))
     run.restore_counters(plan.progress)
     sums = StepVector.empty(layout, start.dtype) if working is None else None
     totals = np.zeros(3)
-    total = PartialResult(np.zeros(0), task.metrics.create_accumulator())
+    total = PartialResult(np.zeros(0), fit_spec.metrics.create_accumulator())
     epoch, indices = plan.steps
     for index in indices:
         part, gradient, _ = worker.compute_step_gradient(EmbeddingExchange(), run.params, epoch, index, sums)
-        stats = gradient.apply(task, run)
+        stats = gradient.apply(fit_spec, run)
         totals += stats.loss, stats.weight, stats.rows
         total = total.add_in_place(part._replace(vec=total.vec))
     ends = [run.params, *(opt_state[name] for name in plan.slots)]
     ends = ends if working is None else [working.gather_from_full_vector(end) for end in ends]
     ends[0] -= params
     vec = np.concatenate([*ends, totals, [run.skipped - plan.progress["skipped"]]], dtype=start.dtype)
-    vec[: start.size] *= task.divisor(*totals[1:])
+    vec[: start.size] *= fit_spec.divisor(*totals[1:])
     return total._replace(vec=vec, work_s=time.perf_counter() - started)
 
 

@@ -46,9 +46,9 @@ class AveragingRoundState(NamedTuple):
         outer.step(shared[:m], mean[:m], dict(self.outer), lr, replicas)
         shared[m:] = mean[m:]
 
-    def track_moving_average(self, task: FitSpec, steps: range) -> AbstractContextManager[None]:
+    def track_moving_average(self, fit_spec: FitSpec, steps: range) -> AbstractContextManager[None]:
         """Return a context that updates the moving average around the change of the global weights in a round."""
-        return update_average(self.average, self.shared, steps.start, task.training.ema_decay, steps=len(steps))
+        return update_average(self.average, self.shared, steps.start, fit_spec.training.ema_decay, steps=len(steps))
 
     def list_parameter_vectors(self) -> list[Array]:
         """List the local weights, the global weights and all optimizer state vectors except step counters."""
@@ -78,9 +78,9 @@ class AveragingRoundState(NamedTuple):
             working.scatter_into_full_vector(own, whole)
 
 
-def compute_mean_learning_rate(task: FitSpec, run: TrainState, steps: range) -> float:
+def compute_mean_learning_rate(fit_spec: FitSpec, run: TrainState, steps: range) -> float:
     """Return the mean of the scheduled learning rates of a round's steps."""
-    return fmean(learning_rate_at(task, step, run.schedule_state) for step in steps)
+    return fmean(learning_rate_at(fit_spec, step, run.schedule_state) for step in steps)
 
 
 class ChangedEmbeddingRowTracker:

@@ -141,9 +141,9 @@ class ModelAveraging(PeerStrategy):
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         return self._simulate(self.period, self.optimizer_state, self.bits or EXACT_BITS)
 
-    def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
+    def _simulate_fit(self, fit_spec: FitSpec, workers: int) -> simulate.SimulatedStrategy:
         # The simulation counts the smaller batches of a synchronous fit.
-        grown = grow_batches(task, self._count_replicas(task, workers, 0))
+        grown = grow_batches(fit_spec, self._count_replicas(fit_spec, workers, 0))
         options = self._resolve(grown, workers)
         return self._simulate(grown.local_steps.batch_factor * options.period, options.optimizer_state, options.bits)
 
@@ -160,62 +160,64 @@ class ModelAveraging(PeerStrategy):
     def _is_plain(self) -> bool:
         return self.elastic is None and self.compressor == Uncompressed()
 
-    def _has_replica_per_host(self, task: FitSpec, hosts: int) -> bool:
-        is_automatic = self.replicas == "auto" and self.through == "peers" and task.local_steps.replicas == "hosts"
+    def _has_replica_per_host(self, fit_spec: FitSpec, hosts: int) -> bool:
+        is_automatic = self.replicas == "auto" and self.through == "peers" and fit_spec.local_steps.replicas == "hosts"
         return self.replicas == "hosts" or (is_automatic and hosts > 1)
 
-    def _count_replicas(self, task: FitSpec, workers: int, hosts: int) -> int:
+    def _count_replicas(self, fit_spec: FitSpec, workers: int, hosts: int) -> int:
         """Count the replicas that share the batch. If the user has tuned the rounds, 1 keeps its size."""
-        is_long = self.period > 2 * task.local_steps.max_period
+        is_long = self.period > 2 * fit_spec.local_steps.max_period
         if is_long or self.start_step or self.outer != Average() or not self._is_plain:
             return 1
-        is_per_host = hosts and self._has_replica_per_host(task, hosts)
+        is_per_host = hosts and self._has_replica_per_host(fit_spec, hosts)
         return min(workers, hosts) if is_per_host else workers
 
-    def _choose_bits(self, task: FitSpec, replicas: int) -> int:
-        is_free = self._is_plain and self.through == "peers" and may_quantize(task, replicas, self.period)
-        return self.bits or (task.local_steps.derive_bits(task.has_default_optimizer) if is_free else EXACT_BITS)
+    def _choose_bits(self, fit_spec: FitSpec, replicas: int) -> int:
+        is_free = self._is_plain and self.through == "peers" and may_quantize(fit_spec, replicas, self.period)
+        return self.bits or (
+            fit_spec.local_steps.derive_bits(fit_spec.has_default_optimizer) if is_free else EXACT_BITS
+        )
 
-    def _exchanges_all_to_all(self, task: FitSpec) -> bool:
-        return self._choose_bits(task, replicas=2) != EXACT_BITS or self.compressor.route == "two_phase"
+    def _exchanges_all_to_all(self, fit_spec: FitSpec) -> bool:
+        return self._choose_bits(fit_spec, replicas=2) != EXACT_BITS or self.compressor.route == "two_phase"
 
-    def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
-        options = self._resolve(task, replicas)
+    def _estimate_traffic(self, fit_spec: FitSpec, replicas: int) -> float | None:
+        options = self._resolve(fit_spec, replicas)
         vectors = count_vectors(options.bits, options.optimizer_state == "average")
         return vectors / options.period if self._is_plain else None
 
-    def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
-        options = self._resolve(task, workers)
-        return suggest_longer_period(task, options.period, options.bits, 2 * task.local_steps.max_period)
+    def _list_remedies(self, fit_spec: FitSpec, workers: int) -> list[Remedy]:
+        options = self._resolve(fit_spec, workers)
+        return suggest_longer_period(fit_spec, options.period, options.bits, 2 * fit_spec.local_steps.max_period)
 
-    def _resolve(self, task: FitSpec, replicas: int) -> RoundOptions:
+    def _resolve(self, fit_spec: FitSpec, replicas: int) -> RoundOptions:
         """Return the options of the rounds, with values for the omitted ones."""
-        policy = task.local_steps
-        period = policy.choose_period(self.period, task.total_steps, replicas)
-        is_shared = self.through == "driver" or (self._is_plain and needs_shared_optimizer_state(task, replicas))
+        policy = fit_spec.local_steps
+        period = policy.choose_period(self.period, fit_spec.total_steps, replicas)
+        is_shared = self.through == "driver" or (self._is_plain and needs_shared_optimizer_state(fit_spec, replicas))
         state = policy.choose_optimizer_state(self.optimizer_state, is_shared)
         outer = self.outer
-        if policy.derives_options and task.has_default_optimizer:
-            outer = outer.fill_momentum(policy.derive_outer_momentum(period, task.total_steps, replicas))
-        bits = self._choose_bits(task, replicas)
+        if policy.derives_options and fit_spec.has_default_optimizer:
+            outer = outer.fill_momentum(policy.derive_outer_momentum(period, fit_spec.total_steps, replicas))
+        bits = self._choose_bits(fit_spec, replicas)
         return RoundOptions(
             period, outer, self.elastic, state, self.statistics, self.start_step, self.compressor, self.algorithm, bits
         )
 
-    def _derive_options(self, task: FitSpec, replicas: int) -> tuple[dict[str, Any], Optimizer]:
-        options = self._resolve(task, replicas)
+    def _derive_options(self, fit_spec: FitSpec, replicas: int) -> tuple[dict[str, Any], Optimizer]:
+        options = self._resolve(fit_spec, replicas)
         values = {name: getattr(options, name) for name in ("period", "optimizer_state", "outer", "bits")}
-        return values, adapt_to_replicas(task, replicas).optimizer
+        return values, adapt_to_replicas(fit_spec, replicas).optimizer
 
-    def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
-        policy = task.local_steps
+    def _warn_of_costly_options(self, fit_spec: FitSpec, replicas: int) -> None:
+        policy = fit_spec.local_steps
         if not policy.derives_options:
             return
-        options = self._resolve(task, replicas)
-        warn_of_drift(task, replicas, options.period, derive_period(task, replicas))
+        options = self._resolve(fit_spec, replicas)
+        warn_of_drift(fit_spec, replicas, options.period, derive_period(fit_spec, replicas))
         momentum = options.outer.get_momentum(replicas)
-        rounds = task.total_steps // options.period
-        if momentum > COSTLY_MOMENTUM and (task.has_default_optimizer or rounds * (1 - momentum) < policy.memories):
+        rounds = fit_spec.total_steps // options.period
+        if momentum > COSTLY_MOMENTUM and (fit_spec.has_default_optimizer or rounds * (1 - momentum) < policy.memories):
             log.warning(
                 "An outer momentum of %.2g is likely to cost accuracy: it needs a rate that is tuned for it, and about "
                 "%.0f rounds, of which this fit has %d. Lower it, or leave strategy.outer unset.",
@@ -224,10 +226,10 @@ class ModelAveraging(PeerStrategy):
                 rounds,
             )
         is_chosen = policy.choose_optimizer_state(self.optimizer_state, is_shared=True) != "average"
-        if replicas > 1 and is_chosen and needs_shared_optimizer_state(task, replicas):
+        if replicas > 1 and is_chosen and needs_shared_optimizer_state(fit_spec, replicas):
             log.warning(
                 'strategy.optimizer_state = "%s" costs accuracy with %s on %d replicas. Leave it unset to average it.',
                 self.optimizer_state,
-                type(task.optimizer).__name__,
+                type(fit_spec.optimizer).__name__,
                 replicas,
             )

@@ -63,7 +63,7 @@ class Replica(EmbeddingExchange):
         tables = context.task.sparse_embeddings
         self._context = context
         self._allreduce = allreduce
-        self._task = adapt_to_replicas(context.task, context.comm.size)
+        self._fit_spec = adapt_to_replicas(context.task, context.comm.size)
         slots = [slot for _, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"]
         self.vectors = [run.params, *slots] if mixes_optimizer_state else [run.params]
         self.lock = threading.Lock()
@@ -101,7 +101,7 @@ class Replica(EmbeddingExchange):
                 self._hops_left[gradient.working.rows] = self._hops
                 self._is_changed[gradient.working.rows] = True
             # An exchange may have changed the weights from which the gradient was computed.
-            return gradient._replace(params=None).apply(self._task, self._context.run)
+            return gradient._replace(params=None).apply(self._fit_spec, self._context.run)
 
     def mix(self, t: Transport, peers: Peers) -> None:
         """Mix this rank's vectors with its peers', in place. Of sparse tables, only spreading rows are mixed."""

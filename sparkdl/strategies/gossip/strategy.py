@@ -129,9 +129,9 @@ class Gossip(PeerStrategy):
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         return self._simulate(self.period, _local_steps.count_vectors(self.bits or EXACT_BITS, shares_state=False))
 
-    def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
+    def _simulate_fit(self, fit_spec: FitSpec, workers: int) -> simulate.SimulatedStrategy:
         # The simulation counts the smaller batches of a synchronous fit.
-        grown = grow_batches(task, self._count_replicas(task, workers, 0))
+        grown = grow_batches(fit_spec, self._count_replicas(fit_spec, workers, 0))
         period = grown.local_steps.batch_factor * self._choose_period(grown, workers)
         return self._simulate(period, self._count_vectors(grown, workers))
 
@@ -161,40 +161,46 @@ class Gossip(PeerStrategy):
     def _is_plain(self) -> bool:
         return not self.push_sum and self.compressor == Uncompressed()
 
-    def _mixes_optimizer_state(self, task: FitSpec, workers: int) -> bool:
-        return self._is_plain and _local_steps.needs_shared_optimizer_state(task, workers)
+    def _mixes_optimizer_state(self, fit_spec: FitSpec, workers: int) -> bool:
+        return self._is_plain and _local_steps.needs_shared_optimizer_state(fit_spec, workers)
 
-    def _choose_period(self, task: FitSpec, workers: int) -> int:
-        mixes_state = self._mixes_optimizer_state(task, workers)
-        is_default = self._is_plain and task.has_default_optimizer
-        return task.local_steps.choose_gossip_period(self.period, task.total_steps, workers, mixes_state, is_default)
+    def _choose_period(self, fit_spec: FitSpec, workers: int) -> int:
+        mixes_state = self._mixes_optimizer_state(fit_spec, workers)
+        is_default = self._is_plain and fit_spec.has_default_optimizer
+        return fit_spec.local_steps.choose_gossip_period(
+            self.period, fit_spec.total_steps, workers, mixes_state, is_default
+        )
 
-    def _count_replicas(self, task: FitSpec, workers: int, hosts: int) -> int:
+    def _count_replicas(self, fit_spec: FitSpec, workers: int, hosts: int) -> int:
         """Count the replicas that share the batch. If the user has tuned the exchanges, 1 keeps its size."""
-        is_free = self._is_plain and self.period <= task.local_steps.max_period
+        is_free = self._is_plain and self.period <= fit_spec.local_steps.max_period
         return workers if is_free else 1
 
-    def _choose_bits(self, task: FitSpec, workers: int) -> int:
-        is_free = self._is_plain and _local_steps.may_quantize(task, workers, self.period)
-        return self.bits or (task.local_steps.gossip_bits if is_free else EXACT_BITS)
+    def _choose_bits(self, fit_spec: FitSpec, workers: int) -> int:
+        is_free = self._is_plain and _local_steps.may_quantize(fit_spec, workers, self.period)
+        return self.bits or (fit_spec.local_steps.gossip_bits if is_free else EXACT_BITS)
 
-    def _count_vectors(self, task: FitSpec, workers: int) -> float:
-        return _local_steps.count_vectors(self._choose_bits(task, workers), self._mixes_optimizer_state(task, workers))
+    def _count_vectors(self, fit_spec: FitSpec, workers: int) -> float:
+        return _local_steps.count_vectors(
+            self._choose_bits(fit_spec, workers), self._mixes_optimizer_state(fit_spec, workers)
+        )
 
-    def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
+    def _estimate_traffic(self, fit_spec: FitSpec, replicas: int) -> float | None:
         if self.asynchronous or self.compressor != Uncompressed():
             return None
         neighbors = fmean(len(self.topology(0, rank, replicas).targets) for rank in range(replicas))
-        sent = neighbors * self._count_vectors(task, replicas) / self._choose_period(task, replicas)
+        sent = neighbors * self._count_vectors(fit_spec, replicas) / self._choose_period(fit_spec, replicas)
         return sent / (2 * (replicas - 1) / replicas)
 
-    def _derive_options(self, task: FitSpec, workers: int) -> tuple[dict[str, Any], Optimizer]:
-        values = {"period": self._choose_period(task, workers), "bits": self._choose_bits(task, workers)}
-        return values, _local_steps.adapt_to_replicas(task, workers).optimizer
+    def _derive_options(self, fit_spec: FitSpec, workers: int) -> tuple[dict[str, Any], Optimizer]:
+        values = {"period": self._choose_period(fit_spec, workers), "bits": self._choose_bits(fit_spec, workers)}
+        return values, _local_steps.adapt_to_replicas(fit_spec, workers).optimizer
 
-    def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
-        period = self._choose_period(task, workers)
-        return suggest_longer_period(task, period, self._choose_bits(task, workers), task.local_steps.max_period)
+    def _list_remedies(self, fit_spec: FitSpec, workers: int) -> list[Remedy]:
+        period = self._choose_period(fit_spec, workers)
+        return suggest_longer_period(
+            fit_spec, period, self._choose_bits(fit_spec, workers), fit_spec.local_steps.max_period
+        )
 
 
 def _count_hops(topology: gossip.Topology, size: int) -> int:
@@ -216,20 +222,20 @@ class _GossipTrainer(_local_steps.ReplicaSteps, CoreSteps):
 
     def __init__(self, strategy: Gossip, context: WorkerContext) -> None:
         super().__init__(context)
-        task = context.task
+        fit_spec = context.task
         run = context.run
         self._strategy = strategy
-        self._period = strategy._choose_period(task, context.comm.size)
+        self._period = strategy._choose_period(fit_spec, context.comm.size)
         self._meter = MeteredTransport(context.comm)
-        is_sparse = strategy._is_plain and task.sparse_embeddings is not None
+        is_sparse = strategy._is_plain and fit_spec.sparse_embeddings is not None
         hops = _count_hops(strategy.topology, context.comm.size) if is_sparse else None
-        mixes_state = strategy._mixes_optimizer_state(task, context.comm.size)
-        bits = strategy._choose_bits(task, context.comm.size)
+        mixes_state = strategy._mixes_optimizer_state(fit_spec, context.comm.size)
+        bits = strategy._choose_bits(fit_spec, context.comm.size)
         self._replica = Replica(context, self.allreduce, mixes_state, hops, bits)
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():
-            segments = task.model.layout.trainable_segments
+            segments = fit_spec.model.layout.trainable_segments
             self._memory = init_compressed_gossip_state(strategy.compressor, run.params, segments)
         self._changed_rows = NO_ROWS if is_sparse else None  # the mean marks the rows
         if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params

@@ -111,9 +111,9 @@ class LBFGS(PeerStrategy):
         return TreeAggregate().simulated(workers) if self.through == "driver" else SimulatedAllReduce("auto", 0)
 
 
-def _check_model_is_deterministic(task: FitSpec, params: Array) -> None:
+def _check_model_is_deterministic(fit_spec: FitSpec, params: Array) -> None:
     """Raise ConfigError if any layer, including a custom one, draws random numbers or keeps running statistics."""
-    model = task.model
+    model = fit_spec.model
     rng = np.random.default_rng(0)
     initial_state = rng.bit_generator.state
     if not getattr(model.net, "pads_inputs", False):  # such a network takes no zeros, and declares its randomness

@@ -31,12 +31,12 @@ class MicrobatchSplitter:
     Every rank derives the sizes independently, so messages need no length header.
     """
 
-    def __init__(self, task: FitSpec, grid: ProcessGrid, rank: int, cut: Callable[[int], int]) -> None:
+    def __init__(self, fit_spec: FitSpec, grid: ProcessGrid, rank: int, cut: Callable[[int], int]) -> None:
         """Store the configuration. `cut` is a function from a worker's row count to its number of microbatches."""
         self._cut, self._own = cut, grid.get_coordinates(rank).slice
         self._readers = [grid.get_data_loading_rank(r) for r in grid.get_tensor_parallel_ranks(rank)]
-        self._parts = [ShardBatchSampler(task, reader) for reader in self._readers]
-        self._valid = [task.evaluated_counts[reader] for reader in self._readers]
+        self._parts = [ShardBatchSampler(fit_spec, reader) for reader in self._readers]
+        self._valid = [fit_spec.evaluated_counts[reader] for reader in self._readers]
         self.rows = self._parts[self._own]
 
     def list_microbatches(self, epoch: int, step: int) -> list[Microbatch]:

@@ -189,15 +189,15 @@ class MinibatchForwardBackward:
     """
 
     def __init__(self, stage: PipelineStageRunner, grad: Array, epoch: int, step: int, recompute: bool) -> None:
-        task = stage.context.task
+        fit_spec = stage.context.task
         self._stage = stage
         self._grad = grad
         self._recompute = recompute
         self._at = (epoch, step)
         self._saved = dict[tuple[int, int], _SavedForBackward]()
         self._started = set[int]()  # chunks that have gradients
-        self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, task.metrics.create_accumulator()
-        self.profile, self.params = Profile() if task.training.profile else None, stage.context.run.params
+        self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, fit_spec.metrics.create_accumulator()
+        self.profile, self.params = Profile() if fit_spec.training.profile else None, stage.context.run.params
         self._microbatches = stage.microbatches.list_microbatches(epoch, step)
         self._order = stage.list_scheduled_passes(stage.division.schedule, len(self._microbatches))
         self._inputs, self._gradients = deque[Future[list[Array]]](), deque[Future[list[Array]]]()

@@ -234,13 +234,13 @@ class ModelParallel(PeerStrategy):
     def _build_simulated_pipeline(
         self, partitioning: Partitioning, workers: int, rows_per_worker: float, layer_seconds: Mapping[str, float]
     ) -> SimulatedStrategy:
-        task = partitioning.task
+        fit_spec = partitioning.task
         mode = self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
         count = partitioning.microbatches_per_update
         loads = partitioning.sum_layer_times_by_stage(layer_seconds) if layer_seconds else ()
         values = partitioning.max_boundary_activation_size * rows_per_worker * self.num_stages / count
-        message_bytes = values * np.dtype(task.training.dtype).itemsize
+        message_bytes = values * np.dtype(fit_spec.training.dtype).itemsize
         return replace(mode, microbatches=count, loads=loads, message_bytes=message_bytes)
 
     def _check_compressor(self, partitioning: Partitioning) -> None:
@@ -264,11 +264,11 @@ class ModelParallel(PeerStrategy):
                     log.warning("strategy.compressor: %s", warning)
                     return
 
-    def _make_memory_error(self, task: FitSpec, workers: int, stage_counts: range) -> ConfigError:
+    def _make_memory_error(self, fit_spec: FitSpec, workers: int, stage_counts: range) -> ConfigError:
         """Build the error for a model that exceeds worker memory with every usable number of pipeline stages."""
         doubled = [n for n in stage_counts if n & (n - 1) == 0]
         fitting = (
-            n for n in doubled if replace(self, pipeline=n)._partition_model(task, n * self.tensor).fits_in_memory
+            n for n in doubled if replace(self, pipeline=n)._partition_model(fit_spec, n * self.tensor).fits_in_memory
         )
         least = next(fitting, None)
         if least is None:
@@ -284,9 +284,9 @@ class ModelParallel(PeerStrategy):
     def _build_process_grid(self, workers: int) -> ProcessGrid:
         return ProcessGrid.from_worker_count(workers, self.num_stages, self.tensor)
 
-    def _partition_model(self, task: FitSpec, workers: int) -> Partitioning:
+    def _partition_model(self, fit_spec: FitSpec, workers: int) -> Partitioning:
         partitioning = Partitioning(
-            task,
+            fit_spec,
             self._build_process_grid(workers),
             cuts=self.cuts,
             microbatches=self.microbatches,
@@ -296,6 +296,6 @@ class ModelParallel(PeerStrategy):
             chunks=self.chunks,
             asynchronous=self.asynchronous,
             recompute=self.recompute,
-            remembered=len(self.compressor.error_feedback_policy.init(0, np.dtype(task.training.dtype))),
+            remembered=len(self.compressor.error_feedback_policy.init(0, np.dtype(fit_spec.training.dtype))),
         )
         return partitioning if partitioning.fits_in_memory else replace(partitioning, small=True)

@@ -39,7 +39,7 @@ def count_elastic_shares(run: TrainState, workers: int) -> int:
 class _PoolSteps(StepRunner):
     def __init__(self, loop: TrainingLoop, pool: WorkerPool) -> None:
         self._loop = loop
-        self._task = loop.task
+        self._fit_spec = loop.task
         self._run = loop.run
         self._pool = pool
         self._relay = RowRelay(loop.task, self._gather_block)
@@ -77,8 +77,8 @@ class RedundantSteps(_PoolSteps):
                 total.add((0, result.work.share), (result.part.vec, result.part.metrics))
                 profile = _merge_profiles(profile, result.part.profile)
         vec, metrics = total.total
-        sums = StepVector.wrap_array(self._task.model.layout, vec)
-        return StepResult(apply_update(self._task, self._run, sums), metrics, profile)
+        sums = StepVector.wrap_array(self._fit_spec.model.layout, vec)
+        return StepResult(apply_update(self._fit_spec, self._run, sums), metrics, profile)
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
         record = super().collect_epoch_metrics() | {"pushes_dropped": self._pool.discarded}
@@ -106,7 +106,7 @@ class ElasticSteps(_PoolSteps):
         pool = self._pool
         if pool.is_idle:
             self._submit_rest_of_epoch(epoch, index)
-        metrics = self._task.metrics.create_accumulator()
+        metrics = self._fit_spec.metrics.create_accumulator()
         profile = None
         stats = []
         events = []
@@ -135,26 +135,26 @@ class ElasticSteps(_PoolSteps):
     def _submit_rest_of_epoch(self, epoch: int, index: int) -> None:
         state = self._run.strategy_state
         if APPLIED not in state:
-            state[APPLIED] = np.zeros((self._task.steps_per_epoch, self._pool.shares), np.uint8)
+            state[APPLIED] = np.zeros((self._fit_spec.steps_per_epoch, self._pool.shares), np.uint8)
             state[APPLIED][:index] = 1  # by the strategy that wrote the checkpoint
         state[APPLIED] = state[APPLIED].copy()  # a checkpoint's array may be read-only
         self._pool.submit(Work(GRADIENT, epoch, *place) for place in np.argwhere(state[APPLIED] == 0).tolist())
 
     def _apply_push(self, result: Result) -> StepStats:
         """Update the weights with one gradient, without advancing the step counter."""
-        task = self._task
+        fit_spec = self._fit_spec
         run = self._run
-        layout = task.model.layout
+        layout = fit_spec.model.layout
         staleness = self._version - result.version
         factor = _compute_damping_factor(self._damping, staleness, self._pool.size)
         where = slice(0, layout.num_trainable)
 
         def apply_damped_step(mean: Array, lr: float) -> None:
-            optimizer = get_optimizer_at(task, run.step, run.schedule_state)
+            optimizer = get_optimizer_at(fit_spec, run.step, run.schedule_state)
             optimizer.step(run.params[where], mean, run.opt_state, lr * factor, layout.trainable_segments)
 
         damped = ParameterShard(where, layout.trainable_segments, norm, step=apply_damped_step)
-        stats = apply_update(task, run, StepVector.wrap_array(layout, result.part.vec), own=damped)
+        stats = apply_update(fit_spec, run, StepVector.wrap_array(layout, result.part.vec), own=damped)
         run.step -= 1
         run.strategy_state[APPLIED][result.work.step, result.work.share] = 1
         self._version += 1

@@ -46,9 +46,9 @@ class ParameterServerGroup:
     ) -> None:
         self.index = next(i for i, ranks in enumerate(cells) if context.comm.rank in ranks)
         self.comm = Subgroup(context.comm, cells[self.index])
-        task = replace(context.task, training=replace(context.task.training, embedding_updates="dense"))
+        fit_spec = replace(context.task, training=replace(context.task.training, embedding_updates="dense"))
         new_group = _create_subgroup_factory(context.new_group, cells, self.index)
-        self._outer, self._context = context, replace(context, task=task, comm=self.comm, new_group=new_group)
+        self._outer, self._context = context, replace(context, task=fit_spec, comm=self.comm, new_group=new_group)
         self._settings = replace(options.resolve_server_settings(self._context), layout=layout)
         group = WorkerGroup(self.comm, new_group)
         self.node = ParameterServerSession(self._settings, self._context, group)

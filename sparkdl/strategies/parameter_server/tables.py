@@ -44,18 +44,20 @@ class RowWiseSharding(ContiguousSharding):
         self._base = context.run.step
         self.factors = None
         self.memories = []
-        task = context.task
-        assert task.sparse_embeddings is not None
-        self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, settings.servers, divided=True)
-        self.nothing = EmbeddingWorkingSet.without_rows(task.model, task.sparse_embeddings)
-        self.whole = replace(self.nothing, rows=np.arange(task.sparse_embeddings.table_row_boundaries[-1]))
+        fit_spec = context.task
+        assert fit_spec.sparse_embeddings is not None
+        self._shards = RoundRobinEmbeddingSharding(
+            fit_spec.model, fit_spec.sparse_embeddings, settings.servers, divided=True
+        )
+        self.nothing = EmbeddingWorkingSet.without_rows(fit_spec.model, fit_spec.sparse_embeddings)
+        self.whole = replace(self.nothing, rows=np.arange(fit_spec.sparse_embeddings.table_row_boundaries[-1]))
 
     @staticmethod
     def is_applicable(settings: ServerSettings, context: WorkerContext) -> bool:
         """Return whether rows can be sent and updated individually, which compression, replication and Muon prevent."""
-        task = context.task
+        fit_spec = context.task
         plain = settings.compressor == Uncompressed() and not settings.replicate
-        return plain and isinstance(task.optimizer, ElementwiseOptimizer) and task.sparse_embeddings is not None
+        return plain and isinstance(fit_spec.optimizer, ElementwiseOptimizer) and fit_spec.sparse_embeddings is not None
 
     def create_client(self, comm: Transport, first_server_rank: int) -> ServerClient:
         self._client = EmbeddingClient(comm, first_server_rank, self._shards, self.whole)

@@ -46,28 +46,28 @@ class VirtualWorkers:
     """
 
     def __init__(self, shard: ShardWorker) -> None:
-        task = shard.task
+        fit_spec = shard.task
         reader = shard.reader
-        layers = iter_layers(task.model.net, task.model.in_shape)
+        layers = iter_layers(fit_spec.model.net, fit_spec.model.in_shape)
         if any(getattr(layer, "algorithm", "") == "tuned" for layer, _ in layers):
             raise ConfigError(
                 'virtual_workers cannot be combined with a convolution that has algorithm = "tuned", because '
                 'timing-based selection is not deterministic. Use algorithm="auto".'
             )
-        self.count = task.training.virtual_workers or 1
-        self._task = task
+        self.count = fit_spec.training.virtual_workers or 1
+        self._fit_spec = fit_spec
         self._threads = shard.threads
-        placement = Placement.from_rank_count(len(task.info.train_counts), ranges=self.count)
+        placement = Placement.from_rank_count(len(fit_spec.info.train_counts), ranges=self.count)
         ranges = reader.slice_by_hash_range(self.count)
         hash_ranges = placement.get_hash_ranges(shard.share.number)
-        self._workers = [ShardWorker(task, reader, RowAssignment(i, *ranges[i])) for i in hash_ranges]
+        self._workers = [ShardWorker(fit_spec, reader, RowAssignment(i, *ranges[i])) for i in hash_ranges]
         if not is_blas_single_threaded():
             make_blas_single_threaded()
         self._batched_pass: BatchedForwardBackward | None = None
-        is_one_pass = task.training.accumulate == 1 and task.training.microbatch_size is None
-        if is_one_pass and BatchedForwardBackward.is_batching_faster(task.model, task.training.dtype):
-            rows_per_worker = -(-task.training.batch_size // self.count)
-            self._batched_pass = BatchedForwardBackward(task.model, self.count, rows_per_worker)
+        is_one_pass = fit_spec.training.accumulate == 1 and fit_spec.training.microbatch_size is None
+        if is_one_pass and BatchedForwardBackward.is_batching_faster(fit_spec.model, fit_spec.training.dtype):
+            rows_per_worker = -(-fit_spec.training.batch_size // self.count)
+            self._batched_pass = BatchedForwardBackward(fit_spec.model, self.count, rows_per_worker)
 
     def compute_gradient_sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient sums for the virtual workers of this data shard.
@@ -108,13 +108,13 @@ class VirtualWorkers:
         """Compute the gradient sums of several consecutive minibatch slices (virtual workers) in one pass."""
         assert self._batched_pass is not None
         begun = time.perf_counter()
-        layout = self._task.model.layout
+        layout = self._fit_spec.model.layout
         profile = workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]
         length = StepVector.compute_buffer_length(layout)
         vecs = {subtree: np.empty(length, params.dtype) for subtree in find_locally_summable_subtrees(self.count, held)}
         totals = {
-            i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.create_accumulator()) for i in held
+            i: (np.zeros(length - layout.size, params.dtype), self._fit_spec.metrics.create_accumulator()) for i in held
         }
         rows = list[VirtualWorkerBatch]()
         for worker in workers:
@@ -141,8 +141,8 @@ class VirtualWorkers:
         x, y, w, objective = worker.load_training_batch(row_indices, epoch)
 
         def loss_gradient(z: Array) -> Array:
-            loss, weight, dz = (objective or self._task.model.loss)(z, y, w)
-            self._task.metrics.update(loss_and_metric_sums[1], z, y, w, known=(loss, weight))
+            loss, weight, dz = (objective or self._fit_spec.model.loss)(z, y, w)
+            self._fit_spec.metrics.update(loss_and_metric_sums[1], z, y, w, known=(loss, weight))
             loss_and_metric_sums[0][:3] = loss, weight, len(x)
             return dz
 

@@ -25,11 +25,11 @@ class StepGradient(NamedTuple):
     params: Array | None = None
     global_norm: Callable[[Array], float] = norm
 
-    def apply(self, task: FitSpec, run: TrainState) -> StepStats:
+    def apply(self, fit_spec: FitSpec, run: TrainState) -> StepStats:
         """Run the optimizer on the parameters that the gradient covers, in place."""
         if self.working is None:
-            return apply_update(task, run, self.sums)
-        return self.working.apply_optimizer_step(task, run, self.sums, self.params, self.global_norm)
+            return apply_update(fit_spec, run, self.sums)
+        return self.working.apply_optimizer_step(fit_spec, run, self.sums, self.params, self.global_norm)
 
 
 class EmbeddingExchange:

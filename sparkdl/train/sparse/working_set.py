@@ -158,7 +158,7 @@ class EmbeddingWorkingSet:
 
     def apply_optimizer_step(
         self,
-        task: FitSpec,
+        fit_spec: FitSpec,
         run: TrainState,
         sums: StepVector,
         taken: Array | None = None,
@@ -167,7 +167,7 @@ class EmbeddingWorkingSet:
         """Apply an optimizer step to the selected embedding rows and all non-embedding parameters, in place.
 
         Args:
-            task: The specification of the fit.
+            fit_spec: The specification of the fit.
             run: The training state to update.
             sums: Gradients of those parameters, summed over all workers.
             taken: The result of `gather_from_full_vector(run.params)`, if already available. Overwritten.
@@ -181,21 +181,21 @@ class EmbeddingWorkingSet:
         own = ParameterShard(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
         dense = sum(place.stop - place.start for place in self._non_embedding_slices)
         if dense > MAX_GATHERED and not sums.batch_norm_sums.size:
-            in_place = replace(own, step=partial(self._run_optimizer_in_place, task, run))
-            return apply_update(task, run, sums, own=in_place)
+            in_place = replace(own, step=partial(self._run_optimizer_in_place, fit_spec, run))
+            return apply_update(fit_spec, run, sums, own=in_place)
         run.params = self.gather_from_full_vector(params) if taken is None else taken
         run.opt_state = self.gather_state(slots)
         try:
-            return apply_update(task, run, sums, own=own)
+            return apply_update(fit_spec, run, sums, own=own)
         finally:
             self.scatter_into_full_vector(run.params, params)
             self.scatter_state(run.opt_state, slots)
             run.params = params
             run.opt_state = slots
 
-    def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean_grad: Array, lr: float) -> None:
+    def _run_optimizer_in_place(self, fit_spec: FitSpec, run: TrainState, mean_grad: Array, lr: float) -> None:
         """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""
-        optimizer = get_optimizer_at(task, run.step, run.schedule_state)
+        optimizer = get_optimizer_at(fit_spec, run.step, run.schedule_state)
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
         prepared = []
         for local, full, rows in self._parameter_ranges_to_copy:
@@ -208,7 +208,7 @@ class EmbeddingWorkingSet:
             step = prepare_optimizer_step(optimizer, mean_grad[local.start : local.stop], state, segments)
             prepared.append((step, state, params, views, pieces, rows))
         for step, state, params, views, pieces, rows in prepared:
-            with update_average(state, params, run.step, task.training.ema_decay):
+            with update_average(state, params, run.step, fit_spec.training.ema_decay):
                 step(params, lr)
             if rows is not None:
                 for view, piece in zip(views, pieces, strict=True):

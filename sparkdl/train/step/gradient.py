@@ -46,10 +46,10 @@ _SEEDED_STEPS = 16  # seeding generators together is several times faster, becau
 _TRAINING = Ctx(train=True)
 
 
-def _count_preloadable_rows(task: FitSpec) -> int:
+def _count_preloadable_rows(fit_spec: FitSpec) -> int:
     """Return how many rows a worker may read ahead, or 0 if the rows are augmented or vary in size."""
-    info = task.info
-    if task.training.augment or info.max_batch_rows is not None:
+    info = fit_spec.info
+    if fit_spec.training.augment or info.max_batch_rows is not None:
         return 0
     return _PRELOAD_BYTES // (8 * (math.prod(info.shape) + math.prod(info.target_shape)))
 
@@ -69,7 +69,7 @@ class ShardBatchSampler:
     _reader: ShardReader | None = None  # a worker's, which receives each step's rows if those are divided by tokens
 
     def __init__(self, task: FitSpec, part: int, among: slice = slice(None), *, worker: int | None = None) -> None:
-        self._task = task
+        self._fit_spec = task
         self._worker = part if worker is None else worker
         self._epoch = -1
         self.offset = task.info.get_shard_start_row(part)
@@ -81,26 +81,28 @@ class ShardBatchSampler:
 
         Each accumulated minibatch is one pass, or several of nearly equal size if it exceeds `microbatch_size`.
         """
-        task = self._task
-        if task.shared_rows and self._reader is not None:
+        fit_spec = self._fit_spec
+        if fit_spec.shared_rows and self._reader is not None:
             own = np.flatnonzero(self._reader.shared_rows["worker"].to_numpy() == self._worker)
-            count = math.ceil(task.count_rows_in_step(step) / task.training.batch_size)
+            count = math.ceil(fit_spec.count_rows_in_step(step) / fit_spec.training.batch_size)
             minibatches: Sequence[Array] = np.array_split(own, count)
         else:
             if epoch != self._epoch:
-                batches = task.batch_plan.select_batch_rows(self.offset + self.start, self.offset + self.stop, epoch)
+                batches = fit_spec.batch_plan.select_batch_rows(
+                    self.offset + self.start, self.offset + self.stop, epoch
+                )
                 self._batches = [self.start + index for index in batches]
                 self._epoch = epoch
-            k = task.training.accumulate
-            minibatches = self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
-        if (most := task.training.microbatch_size) is None:
+            k = fit_spec.training.accumulate
+            minibatches = self._batches[step * k : min((step + 1) * k, fit_spec.batch_plan.steps)]
+        if (most := fit_spec.training.microbatch_size) is None:
             return minibatches
         return [part for index in minibatches for part in np.array_split(index, max(1, -(-len(index) // most)))]
 
     def draw_mixup_coefficients(self, index: Array, epoch: int) -> MixupCoefficients | None:
         """Draw an epoch's mixup coefficients for the given row indices. Return None if mixup is off."""
-        alpha = self._task.training.mixup
-        seed = self._task.training.seed
+        alpha = self._fit_spec.training.mixup
+        seed = self._fit_spec.training.seed
         return None if alpha is None else draw_mixup_coefficients(alpha, seed, epoch, self.offset + index)
 
 
@@ -392,21 +394,21 @@ _open: OrderedDict[tuple[str, int], ShardWorker] = OrderedDict()
 _lock = threading.Lock()
 
 
-def get_cached_shard_worker(task: FitSpec, handle: ShardHandle) -> ShardWorker:
+def get_cached_shard_worker(fit_spec: FitSpec, handle: ShardHandle) -> ShardWorker:
     """Return a `ShardWorker` from a per-process LRU cache, so that consecutive Spark jobs reuse it.
 
     Args:
-        task: Description of the fit.
+        fit_spec: Description of the fit.
         handle: Location of the shard.
     """
-    key = (task.fit_id, handle.part)
+    key = (fit_spec.fit_id, handle.part)
     if key not in _open and "SPARK_REUSE_WORKER" in os.environ:  # such a process idles between fits
         _drop_deleted_shards()
         _watch_for_deleted_shards()
     with _lock:
         worker = _open.pop(key, None)
         if worker is None or worker.reader.handle != handle:
-            worker = ShardWorker(task, ShardReader(handle, task.info))
+            worker = ShardWorker(fit_spec, ShardReader(handle, fit_spec.info))
         _open[key] = worker
         while len(_open) > MAX_OPEN:
             _open.popitem(last=False)  # the shard is unmapped once it is no longer referenced
@@ -432,8 +434,8 @@ def _drop_deleted_shards() -> None:
                 del _open[key]
 
 
-def drop_cached_shard_workers(task: FitSpec) -> None:
+def drop_cached_shard_workers(fit_spec: FitSpec) -> None:
     """Remove a finished fit's workers from this process's cache, which releases their threads and the BLAS."""
     with _lock:
-        for key in [key for key in _open if key[0] == task.fit_id]:
+        for key in [key for key in _open if key[0] == fit_spec.fit_id]:
             del _open[key]

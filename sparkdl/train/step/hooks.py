@@ -48,20 +48,20 @@ class BatchHook:
         return ctx
 
 
-def create_batch_hooks(task: FitSpec, rows: range) -> Iterator[BatchHook]:
+def create_batch_hooks(fit_spec: FitSpec, rows: range) -> Iterator[BatchHook]:
     """Yield the hooks that a fit needs, in order, for a worker that reads these training rows of the dataset."""
-    dropout = CategoryDropout(task.info, task.training.seed)
-    has_later_inputs = get_statistics(task.info) is not None or find_ordering_time(task.info) is not None
-    if dropout.is_active and (task.teacher is None or has_later_inputs):
-        yield _HideCategories(dropout, is_redrawn=task.teacher is None)
-    if task.training.mixup is not None:
-        yield _Mixup(task, task.training.mixup)
-    if task.teacher is not None:
-        yield _Distill(task, task.teacher, rows)
-    if task.model.net.sampled_table is not None:
-        yield _SampleRows(task)
-    if task.model.net.is_imported:
-        yield _CountRows(task)
+    dropout = CategoryDropout(fit_spec.info, fit_spec.training.seed)
+    has_later_inputs = get_statistics(fit_spec.info) is not None or find_ordering_time(fit_spec.info) is not None
+    if dropout.is_active and (fit_spec.teacher is None or has_later_inputs):
+        yield _HideCategories(dropout, is_redrawn=fit_spec.teacher is None)
+    if fit_spec.training.mixup is not None:
+        yield _Mixup(fit_spec, fit_spec.training.mixup)
+    if fit_spec.teacher is not None:
+        yield _Distill(fit_spec, fit_spec.teacher, rows)
+    if fit_spec.model.net.sampled_table is not None:
+        yield _SampleRows(fit_spec)
+    if fit_spec.model.net.is_imported:
+        yield _CountRows(fit_spec)
 
 
 class _HideCategories(BatchHook):
@@ -77,31 +77,31 @@ class _HideCategories(BatchHook):
 
 
 class _Mixup(BatchHook):
-    def __init__(self, task: FitSpec, alpha: float) -> None:
-        self._task = task
+    def __init__(self, fit_spec: FitSpec, alpha: float) -> None:
+        self._fit_spec = fit_spec
         self._alpha = alpha
 
     def transform(self, batch: Minibatch, rows: Array, epoch: int) -> Minibatch:
-        mixed = draw_mixup_coefficients(self._alpha, self._task.training.seed, epoch, rows)
-        return batch._replace(x=mixed.mix_inputs(batch.x), objective=partial(mixed.loss, self._task.model.loss))
+        mixed = draw_mixup_coefficients(self._alpha, self._fit_spec.training.seed, epoch, rows)
+        return batch._replace(x=mixed.mix_inputs(batch.x), objective=partial(mixed.loss, self._fit_spec.model.loss))
 
 
 class _Distill(BatchHook):
     """Applies the distillation loss. The teacher's predictions are cached, except for augmented rows and masks."""
 
-    def __init__(self, task: FitSpec, teacher: Teacher, rows: range) -> None:
-        self._task = task
+    def __init__(self, fit_spec: FitSpec, teacher: Teacher, rows: range) -> None:
+        self._fit_spec = fit_spec
         self._teacher = teacher
         self._rows = rows
         self._targets: Array | None = None  # (rows, ...), NaN until computed
 
     def transform(self, batch: Minibatch, rows: Array, epoch: int) -> Minibatch:
-        are_large = len(self._task.info.target_shape) > 1  # such as the probabilities of every pixel
-        if self._task.training.augment or are_large or not len(rows):
+        are_large = len(self._fit_spec.info.target_shape) > 1  # such as the probabilities of every pixel
+        if self._fit_spec.training.augment or are_large or not len(rows):
             targets = self._teacher.compute_soft_targets(batch.x)
         else:
             targets = self._look_up_targets(batch.x, rows - self._rows.start)
-        return batch._replace(objective=partial(self._teacher.loss, self._task.model.loss, targets))
+        return batch._replace(objective=partial(self._teacher.loss, self._fit_spec.model.loss, targets))
 
     def _look_up_targets(self, x: Array, positions: Array) -> Array:
         if self._targets is None:
@@ -118,8 +118,8 @@ class _Distill(BatchHook):
 class _SampleRows(BatchHook):
     """Draws the rows of `Layer.sampled_table`, such as the negatives of a softmax. All workers draw the same."""
 
-    def __init__(self, task: FitSpec) -> None:
-        self._task = task
+    def __init__(self, fit_spec: FitSpec) -> None:
+        self._fit_spec = fit_spec
 
     def extend_working_set(self, working: EmbeddingWorkingSet, epoch: int, step: int) -> EmbeddingWorkingSet:
         return working.union_with_rows([self._draw(epoch, step).rows])  # such a network has only one table
@@ -131,18 +131,18 @@ class _SampleRows(BatchHook):
         return ctx._replace(sample=sample)
 
     def _draw(self, epoch: int, step: int) -> RowSample:
-        training = self._task.training
-        rows = min(training.batch_size, self._task.info.train_rows)
+        training = self._fit_spec.training
+        rows = min(training.batch_size, self._fit_spec.info.train_rows)
         groups = math.ceil(rows / (training.microbatch_size or rows))
         rng = np.random.default_rng((training.seed, SAMPLED_ROWS, epoch, step))
-        return self._task.model.net.sample_rows(rng, groups)
+        return self._fit_spec.model.net.sample_rows(rng, groups)
 
 
 class _CountRows(BatchHook):
     """Tells each forward pass the number of rows in the whole step."""
 
-    def __init__(self, task: FitSpec) -> None:
-        self._task = task
+    def __init__(self, fit_spec: FitSpec) -> None:
+        self._fit_spec = fit_spec
 
     def extend_context(self, ctx: Ctx, epoch: int, step: int, working: EmbeddingWorkingSet | None) -> Ctx:
-        return ctx._replace(step_rows=self._task.count_rows_in_step(step))
+        return ctx._replace(step_rows=self._fit_spec.count_rows_in_step(step))

@@ -97,21 +97,21 @@ def compare_rows(metrics: MetricSet, rows: Array, own: slice = slice(None)) -> t
     return np.ascontiguousarray(dz), sums
 
 
-def evaluate_whole_groups(task: FitSpec, reader: ShardReader, params: Array) -> tuple[Array, Array]:
+def evaluate_whole_groups(fit_spec: FitSpec, reader: ShardReader, params: Array) -> tuple[Array, Array]:
     """Evaluate a shard's complete validation groups. Return their metric sums, and the leftover rows' embeddings.
 
     A group is `GROUP_SIZE` consecutive rows of the whole dataset, so the leftovers of all shards form groups again.
     """
-    head = -sum(task.info.valid_counts[: reader.handle.part]) % GROUP_SIZE
-    sums = task.metrics.create_accumulator()
+    head = -sum(fit_spec.info.valid_counts[: reader.handle.part]) % GROUP_SIZE
+    sums = fit_spec.metrics.create_accumulator()
     rest = []
     for span in (slice(head), slice(head, None)):
         for x, y, w in reader.iter_validation_batches(GROUP_SIZE, span):
             if len(x) == GROUP_SIZE:
-                task.metrics.update(sums, task.model.predict_raw(params, x), y, w)
+                fit_spec.metrics.update(sums, fit_spec.model.predict_raw(params, x), y, w)
             else:
                 rest.append(Minibatch(x, y, w))
-    return sums, embed_rows(task.model, params, rest, Ctx())
+    return sums, embed_rows(fit_spec.model, params, rest, Ctx())
 
 
 def evaluate_groups(metrics: MetricSet, rows: Array) -> Array:

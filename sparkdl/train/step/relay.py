@@ -31,9 +31,9 @@ def read_block(worker: ShardWorker, epoch: int, step: int) -> Array:
 
     Two columns are added: "row" is the global row index, and "position" is the place in the epoch's shuffled order.
     """
-    task = worker.task
-    step_rows = task.training.batch_size * task.training.accumulate
-    row_bytes = cast(RowLengths, task.info.lengths).row_bytes + 8 * math.prod(task.info.target_shape)
+    fit_spec = worker.task
+    step_rows = fit_spec.training.batch_size * fit_spec.training.accumulate
+    row_bytes = cast(RowLengths, fit_spec.info.lengths).row_bytes + 8 * math.prod(fit_spec.info.target_shape)
     steps = math.ceil(BLOCK_BYTES / (step_rows * row_bytes))
     positions, index = worker.shuffle_rows(epoch)
     own = slice(*np.searchsorted(positions, [step * step_rows, (step + steps) * step_rows]))
@@ -53,8 +53,8 @@ def receive_rows(worker: ShardWorker, rows: Array | None) -> ShardWorker:
 class RowRelay:
     """Holds the current block of rows. `gather(epoch, step)` returns the results of `read_block` for all shards."""
 
-    def __init__(self, task: FitSpec, gather: Callable[[int, int], Iterable[Array]]) -> None:
-        self._task = task
+    def __init__(self, fit_spec: FitSpec, gather: Callable[[int, int], Iterable[Array]]) -> None:
+        self._fit_spec = fit_spec
         self._gather = gather
         self._next: tuple[int, int] | None = None  # the epoch and the step with which the rest of the block begins
 
@@ -63,16 +63,16 @@ class RowRelay:
 
         Return None if the fit does not balance tokens.
         """
-        task = self._task
-        if not task.shared_rows:
+        fit_spec = self._fit_spec
+        if not fit_spec.shared_rows:
             return None
         if (epoch, step) != self._next:
             parts = [deserialize_rows(part) for part in self._gather(epoch, step) if part.size]
             self._block = concat_batches(parts).sort_by("position")
-        rows = self._block.take(np.arange(task.count_rows_in_step(step)))
+        rows = self._block.take(np.arange(fit_spec.count_rows_in_step(step)))
         self._block = self._block[len(rows) :]
         self._next = (epoch, step + 1) if len(self._block) else None
-        columns = cast(TableEncoder, task.info.preprocess).columns
+        columns = cast(TableEncoder, fit_spec.info.preprocess).columns
         tokens = count_tokens(columns, np.frombuffer(rows["x"].buffers()[1], build_record_dtype(columns), len(rows)))
-        owners = divide_by_tokens(tokens, task.training.virtual_workers or len(task.info.train_counts))
+        owners = divide_by_tokens(tokens, fit_spec.training.virtual_workers or len(fit_spec.info.train_counts))
         return np.frombuffer(serialize_rows(rows.append_column("worker", owners)), np.uint8)

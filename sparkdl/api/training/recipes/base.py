@@ -20,8 +20,7 @@ from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_rule
-from sparkdl.defaults.sources import Decision
-from sparkdl.defaults.sources import Source as RuleSource
+from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -116,7 +115,7 @@ class Recipe(ABC):
         """Whether sparkdl builds the network from a name, so that a resumed fit keeps the checkpoint's network."""
         return True
 
-    def name_rule(self, spec: DataSpec) -> RuleSource:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         """Return the source that a model reports for the values of `prepare_spec` and `fill_defaults`."""
         return components.SOURCE
 

@@ -10,7 +10,7 @@ from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents, merge_training
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Layer, Loss
 from sparkdl.tasks.network_task import NetworkTask
 from sparkdl.tasks.registry import get_task
@@ -30,7 +30,7 @@ class TaskRecipe(Recipe):
         fitted: Any = get_task(info)  # with the state that it has learned from the rows
         return replace(self, task=fitted)
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return self.task.name_rule()
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:

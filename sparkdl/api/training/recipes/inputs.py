@@ -12,7 +12,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import BatchRule
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.sources import SettingSource
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
@@ -35,7 +35,7 @@ class InputRecipe:
         """Add the hyperparameters that the input layers of `net` need, where the user set none."""
         return given
 
-    def name_rule(self, spec: DataSpec) -> Source:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         """Return the source that a model reports for the values that the columns select."""
         return components.SOURCE
 
@@ -54,26 +54,26 @@ class InputRecipe:
     def check_network(self, net: Layer, info: DataInfo) -> None:
         """Raise ConfigError if the network would misread a column."""
 
-    def list_frozen_patterns(self, task: FitSpec) -> list[str]:
+    def list_frozen_patterns(self, fit_spec: FitSpec) -> list[str]:
         """List glob patterns of the input layers' parameters that are not trained."""
         return []
 
-    def starts_from_prior(self, task: FitSpec) -> bool:
+    def starts_from_prior(self, fit_spec: FitSpec) -> bool:
         """Return whether the output bias starts at the labels' prior."""
         return False
 
     def initialize(
-        self, task: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
+        self, fit_spec: FitSpec, has_weights: bool, checkpoint: Checkpoint | None
     ) -> tuple[FitSpec, dict[str, Array], dict[str, Any]]:
         """Return the `FitSpec`, the input layers' pretrained weights by name, and metadata for the checkpoints.
 
         `has_weights` is true if a stored model's weights will be copied in afterwards.
         """
-        return task, {}, {}
+        return fit_spec, {}, {}
 
-    def prepare_training(self, task: FitSpec, run: TrainState, shards: Shards, backend: Backend) -> FitSpec:
+    def prepare_training(self, fit_spec: FitSpec, run: TrainState, shards: Shards, backend: Backend) -> FitSpec:
         """Do any work on the rows that precedes the first step, and return the fit to send to the workers."""
-        return task
+        return fit_spec
 
 
 INPUT_RECIPES = LazyRegistry[InputRecipe]({"table": InputRecipe(), "text": "sparkdl.apps.text.inputs:TEXT_INPUTS"})

@@ -27,8 +27,7 @@ from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import suggest_defaults
-from sparkdl.defaults.sources import Decision
-from sparkdl.defaults.sources import Source as RuleSource
+from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.tasks.registry import get_task
@@ -62,7 +61,7 @@ class PlainRecipe(Recipe):
     def chooses_network(self) -> bool:
         return self.name is not None
 
-    def name_rule(self, spec: DataSpec) -> RuleSource:
+    def name_rule(self, spec: DataSpec) -> SettingSource:
         return choose_input_recipe(spec).name_rule(spec)
 
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
