@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import sparkdl
-from sparkdl import Callback, nn, optim
+from sparkdl import nn, optim
 from sparkdl.strategies import TreeAggregate
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "releases"
@@ -76,7 +76,7 @@ class HalfSquare(nn.Loss):
         pass
 
 
-class StopMidEpoch(Callback):
+class StopMidEpoch(importlib.import_module("sparkdl.train" if IS_FIRST_RELEASE else "sparkdl").Callback):
     def step_end(self, run, logs):
         if run.step == STOP_STEP:
             run.stop("interrupted for the golden checkpoint")
@@ -301,14 +301,13 @@ def score_mlflow_model(path):
 
 def search(folder, on_trial=None):
     from sparkdl import tuning
-    from sparkdl.tuning import GridSearch
 
     return tuning.search(
         make_rows(),
         nn.Dense(2),
         sparkdl.DataSpec(("a", "b"), "label", valid_fraction=0.25),
         {"optimizer.lr": [0.003, 0.01, 0.03, 0.1]},
-        sampler=GridSearch(),
+        sampler=tuning.GridSearch(),
         training=sparkdl.Training(epochs=2, dtype="float64"),
         slots=1,
         folder=str(folder),

@@ -9,8 +9,7 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array
-from sparkdl._typing import Segment as Segment
+from sparkdl._typing import Array, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_fields

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Protocol
 
-from sparkdl.core.interfaces import ReceiveMode as ReceiveMode
 from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 from sparkdl.core.ring_allreduce import chunk_bounds
 

@@ -8,7 +8,6 @@ from itertools import pairwise
 
 from sparkdl.core.interfaces import ReceiveMode, Recv, ScheduleStep, Send
 from sparkdl.core.ring_allreduce import allgather, chunk_bounds, reduce_scatter
-from sparkdl.core.ring_allreduce import ring_schedule as ring_schedule
 
 
 @dataclass(frozen=True)
