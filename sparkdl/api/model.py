@@ -8,7 +8,8 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -17,6 +18,7 @@ import numpy as np
 from sparkdl._hints import MODEL_ATTRIBUTES, SAMPLING, SCORING_KEYWORDS, explain_unsupported_keywords
 from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Label
+from sparkdl.api.custom_code import has_custom_code
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
@@ -26,6 +28,7 @@ from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.training.presets import EXPORTERS
+from sparkdl.codec.schema import NotSerializableError
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
@@ -58,7 +61,14 @@ from sparkdl.tasks import OutputColumns, Task
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import attach_task, find_named_task, get_task, require_task
 from sparkdl.train import History, Metric
-from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
+from sparkdl.train.checkpoint.model_io import (
+    FILES,
+    ModelState,
+    deserialize_model_files,
+    load_model,
+    save_model,
+    serialize_model_files,
+)
 from sparkdl.train.checkpoint.warm_start import ENCODERS
 from sparkdl.train.profiling.profile import Profile
 
@@ -1059,11 +1069,20 @@ class TrainedModel:
         unsaved = {v.name: read_buffer(v, values, v.dtype) for v in buffers if not v.keys and v.name in values}
         return load_trained_state(module, state, unsaved, labels=self.classes or self.targets)
 
-    def __getstate__(self) -> dict[str, Any]:
-        return _drop_caches(vars(self))
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the saved files, which later releases read. Pickle the objects if the files would omit custom code."""
+        if not has_custom_code(self.model, self._task, self.metrics):
+            unsaved = {name: getattr(self, name) for name in ("stop_reason", "profile", "updates", "record")}
+            with suppress(NotSerializableError):  # such as a function in a field of a built-in layer
+                return _unpickle, (self.serialize_to_files(), unsaved)
+        values = {each.name: getattr(self, each.name) for each in fields(self) if not each.name.startswith("_")}
+        return partial(TrainedModel, **values), ()
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(_drop_caches(state))
+        raise ModelFormatError(
+            "An earlier release of sparkdl pickled this model. Unpickle it with that release, call model.save(path), "
+            "and read that folder with sparkdl.load."
+        )
 
     @cached_property
     def _row_encoder(self) -> RowEncoder:
@@ -1086,10 +1105,9 @@ class TrainedModel:
         return summary(self.model, cost)
 
 
-def _drop_caches(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Remove the cached objects, whose internals differ between releases, and the module, which needs PyTorch."""
-    dropped = "_row_encoder", "_scorer", "_module", "_loaded_module"
-    return {name: value for name, value in state.items() if name not in dropped}
+def _unpickle(contents: Mapping[str, bytes], unsaved: Mapping[str, Any]) -> TrainedModel:
+    """Rebuild a pickled model. Pickles refer to this function by module and name, so it must not move."""
+    return replace(_restore_model(deserialize_model_files(contents), "the pickle"), **unsaved)
 
 
 def load(
@@ -1122,7 +1140,11 @@ def load(
     path = resolve_read_path(os.fspath(path))
     if is_onnx_file(path):
         raise ModelFormatError(f"load takes a saved model's folder; got {path}. Call sparkdl.from_pretrained(path).")
-    state = load_model(resolve_filesystem(path), path, layers, losses)
+    return _restore_model(load_model(resolve_filesystem(path), path, layers, losses), path)
+
+
+def _restore_model(state: ModelState, path: str) -> TrainedModel:
+    """Build a model from the contents of its folder. `path` names the folder in error messages."""
     info = restore_encoders(parse_data_info(state.data, path), state.encoders)
     metrics = state.metrics
     if (task := find_named_task(info.spec)) is not None:

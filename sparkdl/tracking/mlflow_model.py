@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import importlib
 import json
 import logging
@@ -14,6 +13,7 @@ from importlib import metadata, resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from sparkdl.api.custom_code import list_model_classes
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.credentials import redact_text
 from sparkdl.data.io.image_files import list_image_columns
@@ -173,7 +173,7 @@ def _list_custom_modules(model: TrainedModel) -> list[str]:
     """List the importable modules that define the model's custom layers, losses and task."""
     modules = set()
     task = get_task(model.data, model.model.loss)
-    for cls in {type(task), *_find_nested_dataclasses((model.model.net, model.model.loss))}:
+    for cls in list_model_classes(model.model, task):
         if cls.__module__ == "__main__" or not getattr(sys.modules.get(cls.__module__), "__file__", None):
             log.warning(
                 "The MLflow model does not include the class %s, because it is defined in a script or notebook. Move "
@@ -183,15 +183,6 @@ def _list_custom_modules(model: TrainedModel) -> list[str]:
         elif cls.__module__.partition(".")[0] != "sparkdl":
             modules.add(cls.__module__)
     return sorted(modules)
-
-
-def _find_nested_dataclasses(value: Any) -> Iterator[type]:
-    if dataclasses.is_dataclass(type(value)):
-        yield type(value)
-        value = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    if isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _find_nested_dataclasses(item)
 
 
 def _pin_requirements(model: TrainedModel) -> Iterator[str]:

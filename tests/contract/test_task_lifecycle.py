@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import re
 import sys
 from dataclasses import replace
@@ -83,6 +84,16 @@ def test_a_saved_model_predicts_and_evaluates_alike(model, rows, tmp_path):
     loaded.report(rows).save(tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
     assert [metric for metric in model.evaluate(rows, 1) if metric.partition("/")[0] not in page] == []
+
+
+def test_a_saved_model_names_its_classes_by_kind(model):
+    assert re.findall(r'"sparkdl\.[\w.]+:\w+"', model.serialize_to_files()["model.json"].decode()) == []
+
+
+def test_a_pickled_model_predicts_and_evaluates_alike(model, rows):
+    copy = pickle.loads(pickle.dumps(model))
+    assert compute_numbers(copy, rows) == compute_numbers(model, rows)
+    assert copy.evaluate(rows, 1) == model.evaluate(rows, 1)
 
 
 def test_a_quantized_model_is_saved_and_predicts_nearly_alike(name, model, rows, tmp_path):

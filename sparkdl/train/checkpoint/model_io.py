@@ -16,6 +16,7 @@ import posixpath
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -171,6 +172,14 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
         contents[ENCODERS] = to_safetensors(state.encoders)
         description["encoders"] = compute_checksum(contents[ENCODERS])
     return contents | {MODEL: encode_checksummed_json(description)}
+
+
+def deserialize_model_files(contents: Mapping[str, bytes]) -> ModelState:
+    """Read a model without custom classes from the result of `serialize_model_files`."""
+    files: Any = SimpleNamespace(
+        exists=contents.__contains__, read_bytes=contents.__getitem__, size=lambda name: len(contents[name])
+    )
+    return _read_model_folder(files, "", None, None)
 
 
 def load_model(files: Files, path: str, layers: CustomLayers = None, losses: CustomLosses = None) -> ModelState:
