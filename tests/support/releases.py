@@ -37,7 +37,6 @@ RELEASES = [
     "83669e3f",
 ]
 PREVIOUS_RELEASE = RELEASES[-1]
-API_SNAPSHOTS = [release for release in RELEASES if (GOLDEN / release / "api.json").exists()]
 EPOCHS, STOP_STEP = 4, 7  # an epoch has 3 steps, so training stops in the middle of the third
 VERSION = tuple(map(int, sparkdl.__version__.split(".")[:2]))  # of the running code
 IS_FIRST_RELEASE = not Path(sparkdl.__file__).with_name("tuning").exists()  # the second one is also 0.1.0
