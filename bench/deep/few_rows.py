@@ -64,11 +64,11 @@ def measure(train: pd.DataFrame, test: pd.DataFrame, net: str, spec: dict[str, A
     return [log_loss(test.y, model.predict(test[["x"]])), time.process_time() - started]
 
 
-def compare(name: str, count: int, version: int | None) -> Row:
+def compare(name: str, count: int) -> Row:
     """Compare a default fit with the best rival."""
     net, shape, _ = FITS[name]
     train, test = read_rows(name, count)
-    ours, seconds = measure(train, test, net, {"shape": shape} | ({"defaults_version": version} if version else {}))
+    ours, seconds = measure(train, test, net, {"shape": shape})
     losses = [measure(train, test, net, {"shape": shape, "standardize": True}, recipe=False)[0]]
     rivals = make_pipeline(StandardScaler(), LogisticRegression(C=0.1, max_iter=500)), DummyClassifier()
     fitted = [rival.fit(np.stack(train.x), train.y) for rival in rivals]
@@ -80,10 +80,9 @@ def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
     parser.add_argument("names", nargs="*", help=", ".join(FITS))
-    parser.add_argument("--defaults-version", type=int)
     args = parser.parse_args()
     logging.disable(logging.WARNING)
-    rows = [compare(name, count, args.defaults_version) for name in args.names or FITS for count in FITS[name][2]]
+    rows = [compare(name, count) for name in args.names or FITS for count in FITS[name][2]]
     ours, rival = map(statistics.geometric_mean, zip(*((row.ours, row.rival) for row in rows), strict=True))
     report([*rows, Row.less_is_better("geometric mean", ours, rival, "log loss")], args.json)
 

@@ -27,7 +27,6 @@ import time
 import timeit
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -131,7 +130,7 @@ def list_photos() -> Iterator[tuple[str, pd.DataFrame, int]]:
 def write_shard(photos: pd.DataFrame, side: int, copies: int = 1) -> LocalShards:
     """Write the shard of a fit with random resized crops."""
     spec = sparkdl.DataSpec(("x",), "y", image="encoded", shape=(side, side, 3), resize="crop", **SCALING)
-    spec = replace(spec, defaults_version=8).with_augmentations(STEPS)
+    spec = spec.with_augmentations(STEPS)
     return write_local_shards(pa.table(photos).to_batches() * copies, spec, 1, tempfile.gettempdir())
 
 

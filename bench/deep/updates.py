@@ -1,4 +1,4 @@
-"""Default fits of named models with few, large updates, against the small batches of version 9, on one core.
+"""Default fits of named models with few, large updates, against small batches with AdamW, on one core.
 
 python -m bench.deep.updates [DATA ...] [--seeds 3] [--rows N] [--batch-size N]
 
@@ -26,10 +26,9 @@ import pandas as pd
 
 import sparkdl
 from bench.data.folder import require_data
-from sparkdl.defaults.versions import NEWEST_VERSION
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
-SMALL_BATCH_VERSION = 9
+SIDES = ("small", "large")
 SLOTS = 64
 MAX_ERROR_RATIO, MAX_CPU_RATIO, MIN_BOUND = 1.03, 1.15, 50
 
@@ -117,16 +116,18 @@ def bound_speedup(features: pd.DataFrame, batch_size: int) -> float:
     return float(batches.sum() / np.maximum(batches.sum(axis=1) / SLOTS, batches.max(axis=1)).sum())
 
 
-def run(case: Case, version: int, training: dict[str, Any]) -> dict[str, float]:
+def run(case: Case, side: str, training: dict[str, Any]) -> dict[str, float]:
     """Fit one model, and return its scores and its cost."""
     rows = case.read()
     is_test = rows.pop("_test")
     features = list(rows.columns if case.spec else rows.columns[:-1])
-    spec = {"features": features, "defaults_version": version} | (case.spec or {"label": rows.columns[-1]})
+    spec = {"features": features} | (case.spec or {"label": rows.columns[-1]})
     train = rows[~is_test].sample(case.rows, random_state=0)
     others = rows[~is_test].drop(train.index)
     parts = {"valid": others.sample(min(case.valid_rows, len(others)), random_state=1), "test": rows[is_test]}
     options = {"training": {"dashboard": False, **training}, "callbacks": sparkdl.Progress(quiet=True), "workers": 1}
+    if side == "small":  # a budget rules out few updates, and changes nothing else
+        options["callbacks"] = [options["callbacks"], sparkdl.train.TimeBudget(1e9)]
     started = time.process_time()
     model = sparkdl.fit(train, case.net, spec, **options)
     record = {"seconds": time.process_time() - started, "batch_size": model.settings["training.batch_size"].value}
@@ -147,19 +148,19 @@ def main() -> None:
     parser.add_argument("data", nargs="*", metavar="DATA", default=list(CASES), help=", ".join(CASES))
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--rows", type=int, help="training rows, instead of the data's usual number")
-    parser.add_argument("--batch-size", type=int, help="of both versions, instead of their defaults")
+    parser.add_argument("--batch-size", type=int, help="of both sides, instead of their defaults")
     args = parser.parse_args()
     if unknown := set(args.data) - CASES.keys():
         parser.error(f"DATA must be one of {', '.join(CASES)}; got {', '.join(sorted(unknown))}")
     training = {"batch_size": args.batch_size} if args.batch_size else {}
     records = []
-    for name, seed, version in itertools.product(args.data, range(args.seeds), (SMALL_BATCH_VERSION, NEWEST_VERSION)):
+    for name, seed, side in itertools.product(args.data, range(args.seeds), SIDES):
         case = CASES[name]._replace(rows=args.rows or CASES[name].rows)
-        records.append({"version": version, "data": name} | run(case, version, training | {"seed": seed}))
+        records.append({"side": side, "data": name} | run(case, side, training | {"seed": seed}))
         print(f"seed {seed}: {records[-1]}", flush=True)
-    means = pd.DataFrame(records).groupby(["version", "data"]).mean()
+    means = pd.DataFrame(records).groupby(["side", "data"]).mean()
     print(means.round(4).to_string())
-    small, large = (np.exp(np.log(means.loc[version]).mean()) for version in (SMALL_BATCH_VERSION, NEWEST_VERSION))
+    small, large = (np.exp(np.log(means.loc[side]).mean()) for side in SIDES)
     error, seconds = (large / small)[["test_error", "seconds"]]
     print(f"{error:.2f} times the test error in {seconds:.2f} times the CPU time; a bound of {large['bound']:.0f}")
     if error > MAX_ERROR_RATIO or seconds > MAX_CPU_RATIO or large["bound"] < MIN_BOUND:

@@ -1,15 +1,13 @@
 """Compare the time of a training step of the table model with that of another sparkdl checkout.
 
-python -m bench.kernels.step [--against DIR] [--rows 1 256] [--turns 20] [--table NAME] [--defaults-version N]
-    [--json FILE]
+python -m bench.kernels.step [--against DIR] [--rows 1 256] [--turns 20] [--table NAME] [--json FILE]
 
 DIR holds the other `sparkdl` package, for example from `git worktree add DIR COMMIT`. Both sides fit the default table
 model with one worker in separate processes, and take turns every few steps. A step includes reading the minibatch, the
 metrics, the update and the callbacks. The script also reports whether both sides end with the same weights.
 Without DIR, both sides are this checkout, and their ratio shows the noise.
 
-The rows are those of the census sample, or the training rows of large/NAME.parquet in $SPARKDL_DATA. If the checkouts
-have different defaults, --defaults-version makes both train the same network.
+The rows are those of the census sample, or the training rows of large/NAME.parquet in $SPARKDL_DATA.
 """
 
 from __future__ import annotations
@@ -68,8 +66,6 @@ def train_in_turns(pipe: Connection, checkout: Path, rows: int, args: argparse.N
     assert Path(sparkdl.__file__).is_relative_to(checkout), f"{checkout} holds no sparkdl package"
     table, label = read_table(args.table)
     data = {"features": [name for name in table.column_names if name != label], "label": label}
-    if args.defaults_version is not None:
-        data["defaults_version"] = args.defaults_version
     pipe.recv()
     model = sparkdl.fit(
         table, "tabular", data, workers=1, training={"batch_size": rows, "epochs": 100}, callbacks=[TakeTurns()]
@@ -105,7 +101,6 @@ def main() -> None:
     parser.add_argument("--rows", type=int, nargs="+", default=[1, 256], help="batch sizes")
     parser.add_argument("--turns", type=int, default=20, help=f"turns of {STEPS_PER_TURN} steps per side")
     parser.add_argument("--table", choices=("flights", "soccer"), help="a large table, instead of the census sample")
-    parser.add_argument("--defaults-version", type=int, help="version of the defaults that both sides use")
     args = parser.parse_args()
     if args.table:
         require_data(f"large/{args.table}.parquet")

@@ -1,14 +1,13 @@
 """Train the default table model on the past, and score it on the last sixth of the rows by date.
 
-python -m bench.tables.later_rows [TABLE ...] [--sides default by-time earlier random] [--json FILE]
+python -m bench.tables.later_rows [TABLE ...] [--sides default by-time random] [--json FILE]
 
 The loss is the log loss or the MSE. The rivals are default LightGBM, with the hour, the weekday, the day of the year
 and the rank of the time as features, and a constant. `_dated_tables.py` describes the tables. Sides:
 
   default  The defaults. The reported loss is `verdict.later_metrics`.
   by-time  The same with `valid_time`.
-  earlier  `defaults_version = 7`, which reports its loss on random rows.
-  random   The loss on a random tenth of the past, relative to that of `defaults_version = 7`.
+  random   The loss on a random tenth of the past.
 """
 
 from __future__ import annotations
@@ -34,7 +33,6 @@ from bench.tables._dated_tables import HELD_OUT, TABLES
 SIDES: dict[str, dict[str, Any]] = {
     "default": {},
     "by-time": {"valid_time": "date"},
-    "earlier": {"defaults_version": 7},
 }
 
 
@@ -81,8 +79,7 @@ def measure_table(name: str, sides: list[str]) -> dict[str, float]:
         found |= {f"{side} {key}": value for key, value in measure_sparkdl(past, later, SIDES[side]).items()}
     if "random" in sides:
         is_test = np.random.default_rng(0).random(len(past)) < 0.1
-        now, before = (measure_sparkdl(past[~is_test], past[is_test], SIDES[side]) for side in ("default", "earlier"))
-        found["random"] = now["real"] / before["real"]
+        found["random"] = measure_sparkdl(past[~is_test], past[is_test], SIDES["default"])["real"]
     print(f"{name}:", ", ".join(f"{key} {value:.4g}" for key, value in found.items()), flush=True)
     return found
 

@@ -355,7 +355,7 @@ class Config:
         """
         sources = filter(None, (getattr(self, section) for section in HISTORY_TASKS))
         specs = (describe_histories(source.with_skipped_partitions(self.checks.exclude)) for source in sources)
-        spec = next((spec.with_version_of(self.data.spec) for spec in specs), self.data.spec)
+        spec = next((spec.with_reading_of(self.data.spec) for spec in specs), self.data.spec)
         name = self.model.name
         return choose_model_task(spec, name or "", self.model.args) if names_pretrained_model(name) else spec
 

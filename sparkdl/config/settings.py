@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from functools import reduce
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -25,13 +25,13 @@ from sparkdl.nn import Layer
 from sparkdl.nn.codec import encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim.registry import SCHEDULES
-from sparkdl.storage.upgrade import upgrade_key
 from sparkdl.train.config import Training
 
 Settings = dict[str, Any]
 
 # Keys that may change on resumption: they affect only monitoring, work distribution or fault tolerance.
 IGNORED_ON_RESUME = {
+    "data.defaults_version",  # a run keeps its reading options
     "data.dtype",  # follows from training.dtype
     "data.target",  # follows from the loss
     "data.task",
@@ -77,9 +77,23 @@ IGNORED_ON_RESUME = {
 EXACT_STRATEGIES = ("auto", "tree_aggregate", "allreduce", "model_parallel")  # equivalent to one worker
 OVERRIDE_SECTIONS = ("optimizer", "schedule")  # without a name these hold only overrides, so an added key is a change
 MAX_DIFFERENCES = 8
-# Increase the revision when the same rows and settings give other features, examples or losses. A run keeps its own.
-NEWEST_REVISION = 5
-REVISION = "data.revision"
+RUN = "run"  # the key of the `RunOptions` in the settings of a checkpoint or journal
+
+
+class RunOptions(NamedTuple):
+    """How a fit or search derives its features, examples and losses. A resumed run keeps its options.
+
+    Attributes:
+        learns_full_state: Whether a forecaster normalizes its keys and finds walks, and a recommender caps its window.
+        reads_contents: Whether inference inspects the values in lists, and a PyTorch module's label names and loss.
+        guesses_features: Whether the features are inferred again, instead of being those of the checkpoint.
+        imports_training_step: Whether a `LightningModule` trains with its `training_step`, and a module keeps the task.
+    """
+
+    learns_full_state: bool = True
+    reads_contents: bool = True
+    guesses_features: bool = True
+    imports_training_step: bool = True
 
 
 def flatten_settings(**sections: Any) -> Settings:
@@ -96,12 +110,9 @@ def flatten_settings(**sections: Any) -> Settings:
     return {key: value for key, value in entries if not f"{key}.".startswith(ignored)}
 
 
-def get_revision(saved: Mapping[str, Any] | None) -> int:
-    """Return the revision in the settings of a checkpoint or journal, or the newest one if there are no settings."""
-    if not saved:
-        return NEWEST_REVISION
-    # Releases before 0.6.0 stored none. Revision 2 came with 0.5.0, as did `training.effort`.
-    return int(saved.get(REVISION, 2 if "training.effort" in saved else 1))
+def get_run_options(saved: Mapping[str, Any] | None) -> RunOptions:
+    """Return the options in the settings of a checkpoint or journal, or those of a new run if there are none."""
+    return RunOptions(**(saved or {}).get(RUN, {}))
 
 
 def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
@@ -112,7 +123,6 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
     """
     if not old:
         return []
-    old, new = ({upgrade_key(key): value for key, value in side.items()} for side in (old, new))
     messages: dict[str, str] = {}
     overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:

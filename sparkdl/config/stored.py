@@ -15,7 +15,7 @@ from sparkdl.config.sections import Config
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.storage.records import stringify_non_finite
-from sparkdl.storage.upgrade import upgrade_keys
+from sparkdl.storage.upgrade import upgrade
 
 
 def to_stored_form(config: Config) -> dict[str, Any]:
@@ -29,7 +29,7 @@ def complete_stored_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     Stored values change only in that credentials are masked.
     A section that cannot be parsed without the user's code is left unchanged.
     """
-    table = upgrade_keys(redact(stored))
+    table = upgrade("config", redact(stored))
     for name, key in list_config_keys(Config).items():
         with suppress(ConfigError):
             section = SCHEMA.convert(key.kind, table.get(name, {}), ConfigLocation("", name))

@@ -6,7 +6,7 @@ import math
 import reprlib
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, ClassVar, Literal, NamedTuple, Protocol
+from typing import Any, ClassVar, Literal, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -23,12 +23,11 @@ from sparkdl.defaults.omissions import (
     is_omitted,
     list_omitted,
 )
-from sparkdl.defaults.reading import READING, ReadingOptions
-from sparkdl.defaults.versions import VERSIONS
+from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
-from sparkdl.storage.upgrade import rename_custom_task
+from sparkdl.storage.upgrade import LAST_VERSION, convert_defaults_version, upgrade
 
 TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
@@ -41,7 +40,6 @@ OMITTABLE = (
     "min_category_count",
     "category_dropout",
     "statistics_budget_mb",
-    "defaults_version",
     "scale",
 )
 _SCHEMA = Schema({Kind: ClassRegistry(KINDS, tag="kind")}, omit_defaults=True)
@@ -85,21 +83,14 @@ class _NamedTaskName(_InferredTaskName):
     """A string type that marks `DataSpec.task` as set explicitly by the user, and as already applied to `target`."""
 
 
-class _StoredOptions(NamedTuple):
-    """The reading options of a stored model, which apply as long as the spec keeps that model's version."""
-
-    version: int
-    options: ReadingOptions
-
-
 @allow_omitting(*OMITTABLE, also_shown={"task": "task_name"}, dumps_omitted=True, set_by={"scale": "standardize"})
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
 
     Wherever several values are expected, any iterable or a single value is accepted. A fit may choose
-    `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb`, `defaults_version` and the
-    scaling if they are omitted. An omitted argument therefore differs from every explicit value, and is not printed.
+    `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb` and the scaling if they are
+    omitted. An omitted argument therefore differs from every explicit value, and is not printed.
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
@@ -182,8 +173,8 @@ class DataSpec:
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
             share, and loses its rarest values beyond that.
-        defaults_version: The version of the rules that choose the defaults, from 1 to 10. If omitted, a new model gets
-            the newest version that its strategy supports. Resuming and fine-tuning use the stored model's version.
+        defaults_version: Accepted for configurations that `to_toml` wrote with this key. A value below 10 reads and
+            splits the rows as the models with that value did, and selects no hyperparameters.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -239,7 +230,7 @@ class DataSpec:
     target_statistics: bool | None = field(default=None, kw_only=True)
     period_statistics: bool | None = field(default=None, kw_only=True)
     statistics_budget_mb: float = field(default=OverridableDefaultFloat(256.0), kw_only=True)
-    defaults_version: int = field(default=2, kw_only=True)
+    defaults_version: int | None = field(default=None, kw_only=True)
     task: str | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The loss whose domain decides which labels are invalid. Training and scoring set it, and it is not saved.
     _loss: _RestrictedLoss | None = field(
@@ -259,7 +250,7 @@ class DataSpec:
     )
     # The value of `valid_time` after which rows validate. It is not saved.
     _cutoff: float | None = field(default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
-    _stored: _StoredOptions | None = field(
+    _reading: ReadingOptions | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
     _omitted: tuple[str, ...] = declare_omitted_names()
@@ -275,7 +266,7 @@ class DataSpec:
             ("channels", self.channels, (None, 1, 3, 4)),
             ("palette", self.palette, (None, "indices", "colors")),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, VERSIONS),
+            ("defaults_version", self.defaults_version, (None, *range(1, LAST_VERSION + 1))),
             ("target_statistics", self.target_statistics, (None, True, False)),
             ("period_statistics", self.period_statistics, (None, True, False)),
             ("dtype", self.dtype, ("float32", "float64")),
@@ -327,15 +318,14 @@ class DataSpec:
 
     @property
     def reading(self) -> ReadingOptions:
-        """The options of the readers and encoders: a stored model's, or else those of the version."""
-        stored = self._stored
-        if isinstance(stored, _StoredOptions) and stored.version == self.defaults_version:
-            return stored.options
-        return READING.select(self)
+        """The options of the readers and encoders, which a stored model keeps."""
+        if isinstance(self._reading, ReadingOptions):
+            return self._reading
+        return ReadingOptions(**convert_defaults_version(self.defaults_version))
 
-    def with_version_of(self, other: DataSpec) -> DataSpec:
-        """Return a copy that follows the same defaults as `other`."""
-        return replace(self, defaults_version=other.defaults_version, _stored=other._stored)
+    def with_reading_of(self, other: DataSpec) -> DataSpec:
+        """Return a copy that reads rows with the same options as `other`."""
+        return replace(self, defaults_version=other.defaults_version, _reading=other._reading)
 
     def _reconcile_task_and_target(self) -> None:
         task = self.task
@@ -643,7 +633,7 @@ def add_guesses(spec: DataSpec, **options: Any) -> DataSpec:
 def decode_like_torchvision(spec: DataSpec) -> DataSpec:
     """Return a copy of `spec` whose images get exactly the pixels of torchvision's `Resize` and `CenterCrop`."""
     options = spec.reading._replace(reduces_jpegs=False, crops_after_resizing=True)
-    return replace(spec, _stored=_StoredOptions(spec.defaults_version, options))
+    return replace(spec, _reading=options)
 
 
 def list_guesses(spec: DataSpec) -> tuple[str, ...]:
@@ -685,18 +675,17 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
 
 
 def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
-    """Rebuild the spec of a stored `DataInfo`. Files without reading options get those of their version."""
-    table: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in rename_custom_task(data).items()}
+    """Rebuild the spec of a stored `DataInfo`."""
+    data = upgrade("data", data)
+    table: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in data["spec"].items()}
     table["columns"] = {name: kind_from_json(kind) for name, kind in table.get("columns", {}).items()}
     table["entries"] = {name: tuple(entries) for name, entries in table.get("entries", {}).items()}
     table["numbers"] = kind_from_json(table["numbers"]) if table.get("numbers") else None
-    version = table.setdefault("defaults_version", 1)
     if table.get("standardize") is False:
         del table["standardize"]  # `scale` tells whether the scaling was omitted
     if table.get("min_category_count", MIN_STORED_ROWS) < MIN_STORED_ROWS and not data.get("stores_rare_values"):
         table["min_category_count"] = OverridableDefaultInt(table["min_category_count"])  # a rule has chosen it
-    if "reading" in data:
-        table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
+    table["_reading"] = ReadingOptions(**data["reading"])
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
 
 

@@ -1,5 +1,4 @@
 """Resolution of the defaults: from the user's settings, a stored model, the data and the strategy to plain values.
 
-Only this package reads a version of the defaults, or asks whether a setting was omitted. Only the rules of
-local steps see the cluster.
+Only this package asks whether a setting was omitted. Only the rules of local steps see the cluster.
 """

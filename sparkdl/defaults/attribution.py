@@ -21,7 +21,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import list_omitted
 from sparkdl.defaults.resolved import Setting
 from sparkdl.defaults.sources import DEFAULT, Decision
-from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.storage.records import stringify_non_finite
@@ -78,10 +77,10 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
 
 
 def _flatten_spec(spec: DataSpec) -> tuple[dict[str, Any], set[str]]:
-    """Flatten the section that describes the columns, and the version of the defaults, which every task has."""
+    """Flatten the section that describes the columns."""
     name, section = choose_task(spec, None).get_column_section(spec)
     table, unset = _flatten_fields(section)
-    values = {f"{name}.{key}": value for key, value in table.items()} | {VERSION_KEY: int(spec.defaults_version)}
+    values = {f"{name}.{key}": value for key, value in table.items()}
     return values, {f"{name}.{key}" for key in unset} | {f"data.{key}" for key in list_omitted(spec)}
 
 

@@ -6,27 +6,17 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from typing import NamedTuple
 
-from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.omissions import apply_defaults, is_omitted
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import Loss, SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.config import Training
 
 SOURCE = SettingSource("general defaults of networks", __name__)
-
-
-class PlainDefaults(NamedTuple):
-    """Adam's constant learning rate, the batch size and the epochs."""
-
-    lr: float = 1e-3
-    batch_size: int = 32
-    epochs: int = 10
-
-
-PLAIN = VersionTable(PlainDefaults(), {})
+LR = 1e-3  # Adam's, which stays constant
+BATCH_SIZE = 32
+EPOCHS = 10
 
 
 class FitComponents(NamedTuple):
@@ -47,11 +37,10 @@ class FitComponents(NamedTuple):
         )
 
 
-def fill_plain_defaults(components: FitComponents, spec: DataSpec) -> FitComponents:
+def fill_plain_defaults(components: FitComponents) -> FitComponents:
     """Fill in every component that neither the user nor a recipe has chosen."""
-    plain = PLAIN.select(spec)
-    training = apply_defaults(components.training, batch_size=plain.batch_size, epochs=plain.epochs)
-    return components._replace(optimizer=components.optimizer or Adam(plain.lr), training=training).with_defaults()
+    training = apply_defaults(components.training, batch_size=BATCH_SIZE, epochs=EPOCHS)
+    return components._replace(optimizer=components.optimizer or Adam(LR), training=training).with_defaults()
 
 
 def merge_training(given: Training, defaults: Training) -> Training:

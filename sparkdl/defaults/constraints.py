@@ -9,7 +9,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.version_choice import SUPPORT
 from sparkdl.optim import Muon
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
@@ -28,14 +27,13 @@ class Constraints(NamedTuple):
         batch_setting: The name of a setting that fixes the batch size or requires the small default batch, if any.
         fixes_length: Whether the user has set the epochs or the schedule.
         has_default_split: Whether the validation rows are the default share of the training data.
-        keeps_recipe: Whether the recipe stays in effect when a setting or the strategy overrides some of its defaults.
-        synchronizes_batch_norm: Whether `Auto` shares the statistics of batch normalization among the workers.
         allows_average: Whether the strategy supports a moving average of the weights.
         allows_muon: Whether the strategy supports Muon.
         overrides_optimizer: Whether the user has set single keys of the default optimizer, as with {"lr": 0.01}.
         separates_networks: Whether a model of several networks may train them one by one.
         has_size_limit: Whether a search limits the size of the model.
         small_batch_setting: The name of a setting that suits only the small default batch, if any.
+        suits_large_batches: Whether the strategy and the checkpoint allow large batches, Muon and bagging.
     """
 
     given: FitComponents
@@ -43,27 +41,24 @@ class Constraints(NamedTuple):
     batch_setting: str | None
     fixes_length: bool
     has_default_split: bool
-    keeps_recipe: bool
-    synchronizes_batch_norm: bool
     allows_average: bool
     allows_muon: bool = True
     overrides_optimizer: bool = False
     separates_networks: bool = True
     has_size_limit: bool = False
     small_batch_setting: str | None = None
+    suits_large_batches: bool = True
 
 
 def find_constraints(
     given: FitComponents,
     given_spec: DataSpec,
-    spec: DataSpec,
     strategy: Strategy,
     *,
     small_batch_setting: str | None,
     has_validation_set: bool,
 ) -> Constraints:
-    """Derive the constraints from the user's components and spec, the final `spec` and the strategy."""
-    support = SUPPORT.select(spec)
+    """Derive the constraints from the user's components and spec, and from the strategy."""
     training = given.training
     return Constraints(
         given,
@@ -71,8 +66,6 @@ def find_constraints(
         batch_setting=small_batch_setting if is_omitted(training.batch_size) else "training.batch_size",
         fixes_length=given.schedule is not None or not is_omitted(training.epochs),
         has_default_split=not has_validation_set and is_omitted(given_spec.valid_fraction),
-        keeps_recipe=support.keeps_recipe,
-        synchronizes_batch_norm=support.synchronizes_batch_norm,
         allows_average=explain_conflict(strategy, Training(ema_decay=0.5), "ema_decay") is None,
         small_batch_setting=small_batch_setting,
     )

@@ -9,14 +9,12 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from functools import partial
 from typing import NamedTuple
 
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
@@ -41,16 +39,7 @@ MUON_WORK_RATIO = 2000  # forward operations of a minibatch per unit of that cos
 MICROBATCH_VALUES = 1 << 23  # activations of one forward pass
 MICROBATCH_WORK = 10**10  # its operations, which also bound layers that do not report their inner activations
 MIN_MICROBATCH, MAX_MICROBATCH = 32, 2048
-
-
-class LargeBatches(NamedTuple):
-    """Whether the batch size grows with the rows, and Muon's rate for networks without a specific rule."""
-
-    grows: bool = False
-    network_lr: float = 0.01
-
-
-LARGE_BATCHES = VersionTable(LargeBatches(), {4: {"grows": True}})
+NETWORK_LR = 0.01  # Muon's, for networks without a specific rule
 
 
 class BatchRule(NamedTuple):
@@ -83,7 +72,7 @@ def scale_to_large_batches(
     chosen: FitComponents, given: FitComponents, info: DataInfo, model: Model, rule: BatchRule, is_warm_start: bool
 ) -> FitComponents:
     """Replace the small-batch defaults in `chosen` if the data is large. `given` holds the user's own settings."""
-    if not LARGE_BATCHES.select(info.spec).grows or info.train_rows <= MANY_ROWS:
+    if info.train_rows <= MANY_ROWS:
         return chosen
     batch_size = given.training.batch_size
     if is_omitted(batch_size):
@@ -117,12 +106,12 @@ def grow_rate(batch_size: int, reference: int, most: float) -> float:
     return min(math.sqrt(batch_size / reference), most)
 
 
-def _scale_for_networks(lr: float, small: Rule, batch_size: int, model: Model) -> Optimizer:
+def _scale_for_networks(small: Rule, batch_size: int, model: Model) -> Optimizer:
     """Use Muon, unless orthogonalizing the matrices would take a large share of each step."""
     shapes = [s.shape for s in model.layout.trainable_segments if len(s.shape) > 1 and is_weight_name(s.name)]
     size = sum(math.prod(shape) * min(shape[-1], math.prod(shape[:-1])) for shape in shapes)
     work = batch_size * model.net.estimate_cost(model.in_shape).work
-    optimizer: Rule = Muon(lr, beta2=BETA2)
+    optimizer: Rule = Muon(NETWORK_LR, beta2=BETA2)
     if size > max(SMALL_MATRICES, work / MUON_WORK_RATIO):
         optimizer = _scale_for_trained_networks(small, batch_size, model)
     has_embeddings = any(fnmatchcase(s.name, EMBEDDINGS) for s in model.layout.trainable_segments)
@@ -154,5 +143,4 @@ def _choose_microbatch_size(model: Model) -> int | None:
 
 def choose_network_rule(info: DataInfo) -> BatchRule:
     """Return the large-batch rule for networks without a specific one."""
-    scale = partial(_scale_for_networks, LARGE_BATCHES.select(info.spec).network_lr)
-    return BatchRule(256, 256, 1 << 13, scale, _scale_for_trained_networks)
+    return BatchRule(256, 256, 1 << 13, _scale_for_networks, _scale_for_trained_networks)

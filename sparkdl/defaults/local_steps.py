@@ -10,7 +10,6 @@ from typing import Any, Literal, NamedTuple
 
 from sparkdl.defaults.omissions import apply_default, is_omitted
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 
 SOURCE = SettingSource("local steps, by replicas and updates", __name__)
 BATCH_SOURCE = SettingSource("a useful batch for each replica", __name__)
@@ -19,6 +18,8 @@ EXACT_BITS = 32
 
 class LocalStepPolicy(NamedTuple):
     """Derives the options of local steps from the numbers of replicas (R) and updates.
+
+    The defaults run a strategy exactly as its signature says. A fit gets `POLICY`, or the policy of its checkpoint.
 
     Attributes:
         derives_options: Whether omitted options are derived. Otherwise they keep the defaults of their signatures.
@@ -147,19 +148,17 @@ class LocalStepPolicy(NamedTuple):
         return max(momentum, 0.0)
 
 
-POLICIES = VersionTable(
-    LocalStepPolicy(),
-    {
-        6: {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"},
-        8: {
-            "useful_rows": 256,
-            "ample_rows": 2048,
-            "keeps_state": True,
-            "quantizes": True,
-            "spaces_gossip": True,
-            "gossip_bits": 16,
-        },
-    },
+POLICY = LocalStepPolicy(
+    derives_options=True,
+    max_rate_factor=4.0,
+    replicas="hosts",
+    embedding_updates="auto",
+    useful_rows=256,
+    ample_rows=2048,
+    keeps_state=True,
+    quantizes=True,
+    spaces_gossip=True,
+    gossip_bits=16,
 )
 
 
@@ -168,12 +167,10 @@ def is_algorithm_specified(period: int, is_default_optimizer: bool) -> bool:
     return not is_default_optimizer and not is_omitted(period)
 
 
-def choose_policy(spec: Any, *, fixes_batches: bool = False, is_warm_start: bool = False) -> LocalStepPolicy:
-    """Return the policy for the `DataSpec` of a fit. `fixes_batches` says that the user has set their size or number.
+def choose_policy(*, fixes_batches: bool = False, is_warm_start: bool = False) -> LocalStepPolicy:
+    """Return the policy of a fit. `fixes_batches` says that the user has set their size or number.
 
     A warm start keeps its batches too, and its changes are too small for bfloat16 weights.
     """
-    policy = POLICIES.select(spec)
-    if is_warm_start:
-        policy = policy._replace(gossip_bits=EXACT_BITS)
+    policy = POLICY._replace(gossip_bits=EXACT_BITS) if is_warm_start else POLICY
     return policy._replace(batch_factor=1) if fixes_batches or is_warm_start else policy

@@ -2,23 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import InBatchContrastive, Loss
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import is_built_in
 from sparkdl.train.config import Training
-
-
-class NegativeRules(NamedTuple):
-    """Default rule for whether a contrastive loss without `group_size` takes its negatives from the global batch."""
-
-    are_shared: bool = False
-
-
-NEGATIVES = VersionTable(NegativeRules(), {10: {"are_shared": True}})
 
 
 def can_share_negatives(loss: Loss, training: Training, strategy: Strategy) -> bool:

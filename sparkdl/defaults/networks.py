@@ -21,7 +21,6 @@ from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BETA2, EMBEDDINGS, MANY_ROWS, WARM_UP_FRACTION
 from sparkdl.defaults.omissions import apply_default, apply_defaults, is_omitted
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Embedding, Model
 from sparkdl.nn.containers.sequential import iter_layers
@@ -76,7 +75,6 @@ class NetworkDefaults(NamedTuple):
     """The hyperparameters of the deep network recipe.
 
     Attributes:
-        is_default: Whether named networks that start from random weights follow the recipe.
         lr: Peak learning rate.
         signals: The regularization for images and sequences.
         vectors: The regularization for numeric vectors, whose small networks tend to underfit.
@@ -100,13 +98,8 @@ class NetworkDefaults(NamedTuple):
         min_validated_rows: Minimum number of rows for a validation split.
         max_valid_rows: Maximum number of validation rows.
         max_shrunk_rows: Maximum number of training rows at which the outputs are shrunk against overfitting.
-        speeds_short_fits: Whether a learning rate that was lowered for few rows is raised again for a fit with fewer
-            epochs.
-        adapts_to_vectors: Whether the threshold for small data depends on the vector width and the kind of label.
-        skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
     """
 
-    is_default: bool = False
     lr: float = 0.01
     signals: Regularization = Regularization(max_weight_decay=1.0)
     vectors: Regularization = Regularization(max_weight_decay=0.2, full_rate_rows=4000, error_ratio=0.85)
@@ -125,31 +118,17 @@ class NetworkDefaults(NamedTuple):
     valid_fraction: float = 0.05
     min_validated_rows: int = 1000
     max_valid_rows: int = 20_000
-    max_shrunk_rows: int = 0
-    speeds_short_fits: bool = False
-    adapts_to_vectors: bool = False
-    skips_padding: bool = False
+    max_shrunk_rows: int = 4000
 
 
-NETWORKS = VersionTable(
-    NetworkDefaults(),
-    {
-        8: {"is_default": True},
-        9: {
-            "adapts_to_vectors": True,
-            "max_shrunk_rows": 4000,
-            "skips_padding": True,
-            "speeds_short_fits": True,
-        },
-    },
-)
+NETWORKS = NetworkDefaults()
 
 
-def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_start: bool) -> bool:
+def is_followed(training: Training, is_named: bool, is_warm_start: bool) -> bool:
     """Return whether a fit follows the recipe, as far as the user's other settings allow."""
     if training.recipe is not None:
         return training.recipe
-    return NETWORKS.select(spec).is_default and is_named and not is_warm_start
+    return is_named and not is_warm_start
 
 
 def shrinks_outputs(info: DataInfo, constraints: Constraints, is_warm_start: bool) -> bool:
@@ -158,7 +137,7 @@ def shrinks_outputs(info: DataInfo, constraints: Constraints, is_warm_start: boo
     With a user-specified optimizer or schedule, that requires `training.recipe`.
     """
     is_own = constraints.given.training.recipe or constraints.small_batch_setting is None
-    return bool(is_own) and not is_warm_start and info.train_rows <= NETWORKS.select(info.spec).max_shrunk_rows
+    return bool(is_own) and not is_warm_start and info.train_rows <= NETWORKS.max_shrunk_rows
 
 
 def fill_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
@@ -167,35 +146,32 @@ def fill_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
     is_countable = not spec.key and spec.handle_invalid != "skip" and (spec.unlabelled is None or spec.has_masks)
     if not is_omitted(spec.valid_fraction) or spec.valid_column is not None or not is_countable:
         return spec
-    values = NETWORKS.select(spec)
     rows = count_rows()
-    if rows < values.min_validated_rows:
+    if rows < NETWORKS.min_validated_rows:
         return spec
-    return replace(spec, valid_fraction=min(values.valid_fraction, float(f"{values.max_valid_rows / rows:.1g}")))
+    return replace(spec, valid_fraction=min(NETWORKS.valid_fraction, float(f"{NETWORKS.max_valid_rows / rows:.1g}")))
 
 
 def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_start: bool) -> FitComponents:
     """Add the optimizer, the schedule, the training options and the choice of the epoch where the user set none."""
-    values = NETWORKS.select(info.spec)
-    training = _fill_training(given.training, info, model, values)
+    training = _fill_training(given.training, info, model)
     # A smaller batch than the default has noisier gradients and more updates.
-    share = large_batch.grow_rate(training.batch_size * training.accumulate, _choose_batch_size(info, values), 1.0)
-    limits = _choose_regularization(info, model, values)
+    share = large_batch.grow_rate(training.batch_size * training.accumulate, _choose_batch_size(info), 1.0)
+    limits = _choose_regularization(info, model)
     caution = max(large_batch.grow_rate(info.train_rows, limits.full_rate_rows, 1.0), MIN_RATE_SHARE)
-    if values.speeds_short_fits:  # which end before they overfit
-        caution = min(caution * max(_choose_epochs(info, values) / training.epochs, 1.0), 1.0)
+    caution = min(caution * max(_choose_epochs(info) / training.epochs, 1.0), 1.0)  # short fits do not overfit
     share *= caution
-    share *= values.plain_depth / max(_measure_plain_depth(model), values.plain_depth)
-    steps = _choose_epochs(info, values) * info.train_rows / _choose_batch_size(info, values)
-    decay = min(limits.total_decay / (values.lr * steps), limits.max_weight_decay)
+    share *= NETWORKS.plain_depth / max(_measure_plain_depth(model), NETWORKS.plain_depth)
+    steps = _choose_epochs(info) * info.train_rows / _choose_batch_size(info)
+    decay = min(limits.total_decay / (NETWORKS.lr * steps), limits.max_weight_decay)
     decay = max(decay, limits.min_weight_decay)
     if is_warm_start:
-        share *= values.warm_start_share
-        decay *= values.warm_start_share
-    base = _build_optimizer(model, training, values)
-    optimizer = replace(base, lr=_round(share * values.lr), weight_decay=_round(decay))
+        share *= NETWORKS.warm_start_share
+        decay *= NETWORKS.warm_start_share
+    base = _build_optimizer(model, training)
+    optimizer = replace(base, lr=_round(share * NETWORKS.lr), weight_decay=_round(decay))
     guard = UndoOverfitting(info.valid_rows, limits.error_ratio)
-    warm_up = WARM_UP_FRACTION * min(training.epochs, values.max_epochs)  # more may be a limit for early stopping
+    warm_up = WARM_UP_FRACTION * min(training.epochs, NETWORKS.max_epochs)  # more may be a limit for early stopping
     selects_epoch = any(isinstance(each, EarlyStopping | BestModel) for each in given.callbacks)
     is_guarded = info.valid_rows and info.can_select_epoch and not selects_epoch
     schedule = given.schedule or WarmUp(epochs=warm_up, then=Polynomial())
@@ -208,15 +184,13 @@ def reads_signals(info: DataInfo, model: Model) -> bool:
     return len(info.shape) > 1 or any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
 
 
-def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults) -> Regularization:
+def _choose_regularization(info: DataInfo, model: Model) -> Regularization:
     first = next(iter(getattr(model.net, "layers", ())), None)
     if isinstance(info.shape, Inputs) and not isinstance(first, Embedding):  # which reads one list of tokens
-        return values.tables
+        return NETWORKS.tables
     if reads_signals(info, model):
-        return values.signals
-    limits = values.vectors
-    if not values.adapts_to_vectors:
-        return limits
+        return NETWORKS.signals
+    limits = NETWORKS.vectors
     (width,) = info.shape or (1,)
     if info.classes or model.loss.from_logits:
         rows = math.ceil(RATE_ROWS_PER_INPUT * width / max(len(info.classes) - 1, 1) ** 2)
@@ -238,26 +212,26 @@ def _round(value: float) -> float:
     return float(f"{value:.2g}")
 
 
-def _choose_epochs(info: DataInfo, values: NetworkDefaults) -> int:
-    epochs: float = values.min_epochs * max(MANY_ROWS / info.train_rows, 1.0) ** (1 / 4)
-    return min(round(epochs), values.max_epochs)
+def _choose_epochs(info: DataInfo) -> int:
+    epochs: float = NETWORKS.min_epochs * max(MANY_ROWS / info.train_rows, 1.0) ** (1 / 4)
+    return min(round(epochs), NETWORKS.max_epochs)
 
 
-def _choose_batch_size(info: DataInfo, values: NetworkDefaults) -> int:
+def _choose_batch_size(info: DataInfo) -> int:
     rule = large_batch.choose_network_rule(info)
-    rows = max(values.batch_factor * math.sqrt(info.train_rows), info.train_rows / rule.steps_per_epoch, MIN_BATCH)
+    rows = max(NETWORKS.batch_factor * math.sqrt(info.train_rows), info.train_rows / rule.steps_per_epoch, MIN_BATCH)
     if info.spec.has_masks:
-        rows *= values.pixel_batch_share
+        rows *= NETWORKS.pixel_batch_share
     return min(1 << round(math.log2(rows)), rule.max_batch)
 
 
-def _fill_training(given: Training, info: DataInfo, model: Model, values: NetworkDefaults) -> Training:
-    training = apply_defaults(given, epochs=_choose_epochs(info, values))
-    if info.profile is not None and training.epochs >= values.min_augmented_epochs:
+def _fill_training(given: Training, info: DataInfo, model: Model) -> Training:
+    training = apply_defaults(given, epochs=_choose_epochs(info))
+    if info.profile is not None and training.epochs >= NETWORKS.min_augmented_epochs:
         training = apply_defaults(training, augment=info.profile.augmentations)
     if given.accumulate > 1 or given.steps_per_epoch is not None:  # which count minibatches of the plain size
         return training
-    batch_size = apply_default(given.batch_size, _choose_batch_size(info, values))
+    batch_size = apply_default(given.batch_size, _choose_batch_size(info))
     is_large = info.train_rows > MANY_ROWS and batch_size >= large_batch.choose_network_rule(info).min_batch
     if not is_large and (batch_size <= MIN_BATCH or not is_omitted(given.batch_size)):
         return replace(training, batch_size=batch_size)
@@ -268,9 +242,9 @@ def _fill_training(given: Training, info: DataInfo, model: Model, values: Networ
     return replace(training, microbatch_size=given.microbatch_size)  # so that workers can share batch statistics
 
 
-def _build_optimizer(model: Model, training: Training, values: NetworkDefaults) -> Muon:
+def _build_optimizer(model: Model, training: Training) -> Muon:
     """Return Muon, with AdamW for the matrices whose orthogonalization would dominate a step."""
-    optimizer = Muon(values.lr, beta2=BETA2, momentum=values.momentum, iterations=values.iterations)
+    optimizer = Muon(NETWORKS.lr, beta2=BETA2, momentum=NETWORKS.momentum, iterations=NETWORKS.iterations)
     segments = model.layout.trainable_segments
     costs = {stack.segment.name: sum(stack.costs) for stack in bind_to_model(optimizer, model).list_matrices(segments)}
     per_row = max(MUON_COST_PER_WORK * model.net.estimate_cost(model.in_shape).work, MIN_MUON_COST_PER_ROW)
@@ -285,8 +259,8 @@ def _build_optimizer(model: Model, training: Training, values: NetworkDefaults) 
         is_matrix = is_weight_name(segment.name) or model.net.is_imported
         fan_in = math.prod(segment.shape[1:] if model.net.is_imported else segment.shape[:-1])
         if fnmatchcase(segment.name, EMBEDDINGS):
-            rates[EMBEDDINGS] = values.embedding_lr / values.lr
-        elif is_matrix and segment.name not in costs and fan_in > values.fan_in:
+            rates[EMBEDDINGS] = NETWORKS.embedding_lr / NETWORKS.lr
+        elif is_matrix and segment.name not in costs and fan_in > NETWORKS.fan_in:
             # AdamW moves all weights of a unit by the rate, so its output moves in proportion to the inputs.
-            rates[glob.escape(segment.name)] = values.fan_in / fan_in
+            rates[glob.escape(segment.name)] = NETWORKS.fan_in / fan_in
     return replace(optimizer, matrices=tuple(excluded), rates=rates)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field, fields, replace
 from typing import Any, TypeVar
@@ -19,6 +20,8 @@ from sparkdl.fields import (
     OverridableDefaultStr,
     OverridableDefaultTuple,
 )
+
+log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
@@ -75,6 +78,18 @@ def list_lost_omissions(settings: Any) -> list[str]:
     names = [name for name in getattr(settings, _FIELD, ()) if name in settings._omittable_fields]
     values = {name: getattr(settings, name) for name in names}
     return [name for name, value in values.items() if not is_omitted(value) and value == getattr(type(settings), name)]
+
+
+def warn_of_lost_omissions(spec: Any, training: Any, strategy: Any) -> None:
+    """Warn if a copy through `asdict` and JSON has turned omitted settings into explicit ones."""
+    for settings in (spec, training, strategy, getattr(strategy, "outer", None)):
+        if names := list_lost_omissions(settings):
+            log.warning(
+                "This %s is a copy through dataclasses.asdict, in which omitted settings count as set: %s. The model "
+                "may be worse than with the original's defaults. Remove those arguments, or copy with to_dict.",
+                type(settings).__name__,
+                ", ".join(f"{name}={getattr(settings, name)}" for name in names),
+            )
 
 
 def declare_omitted_names() -> Any:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sparkdl.defaults.versions import VersionTable
-
 
 class ReadingOptions(NamedTuple):
     """The values that a `DataSpec` carries to the readers and encoders. A model stores them.
 
-    The defaults are those of version 1. A new field's default must describe the models that were stored without it.
+    New models get the defaults. `storage.upgrade` supplies a field's value for the models that were stored without it.
 
     Attributes:
         adapts_encodings: Whether bins adapt to the values, times get a trend, and rare categories count as unseen.
@@ -34,55 +32,39 @@ class ReadingOptions(NamedTuple):
             invalid.
         preserves_images: Whether images of more than 8 bits share one pixel range, the palettes and edges of masks are
             checked, and images are not cropped for regression.
-        crops_after_resizing: Whether a whole image is resized before its center is cropped, as in torchvision. No
-            version sets it, because resizing only the center is faster.
+        crops_after_resizing: Whether a whole image is resized before its center is cropped, as in torchvision.
+            Resizing only the center is faster.
+        detects_text: Whether text and sparse vector columns are found.
+        caps_holdout: Whether the default validation share shrinks on large data.
+        finds_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
+        reads_contents: Whether inference inspects the values in lists, and not only the column types.
+        follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
+        skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
+        balances_tokens: Whether large minibatches are divided among the workers by token count.
     """
 
-    adapts_encodings: bool = False
-    embeds_identifiers: bool = False
-    checks_grouped_split: bool = False
-    max_irregular_classes: int = 100
-    normalizes_images: bool = False
-    checks_labels: bool = False
-    stratifies_split: bool = False
-    summarizes_labels: bool = False
-    transforms_targets: bool = False
-    embeds_rare_codes: bool = False
-    counts_distinct_ids: bool = False
-    reduces_jpegs: bool = False
-    hashes_sources: bool = False
-    weighs_statistics: bool = False
-    splits_amounts: bool = False
-    forgives_guesses: bool = False
-    preserves_images: bool = False
+    adapts_encodings: bool = True
+    embeds_identifiers: bool = True
+    checks_grouped_split: bool = True
+    max_irregular_classes: int = 20
+    normalizes_images: bool = True
+    checks_labels: bool = True
+    stratifies_split: bool = True
+    summarizes_labels: bool = True
+    transforms_targets: bool = True
+    embeds_rare_codes: bool = True
+    counts_distinct_ids: bool = True
+    reduces_jpegs: bool = True
+    hashes_sources: bool = True
+    weighs_statistics: bool = True
+    splits_amounts: bool = True
+    forgives_guesses: bool = True
+    preserves_images: bool = True
     crops_after_resizing: bool = False
-
-
-READING = VersionTable(
-    ReadingOptions(),
-    {
-        2: {
-            "adapts_encodings": True,
-            "embeds_identifiers": True,
-            "checks_grouped_split": True,
-            "max_irregular_classes": 20,
-        },
-        3: {
-            "normalizes_images": True,
-            "checks_labels": True,
-            "stratifies_split": True,
-            "summarizes_labels": True,
-            "transforms_targets": True,
-        },
-        6: {"embeds_rare_codes": True},
-        7: {"counts_distinct_ids": True},
-        8: {
-            "reduces_jpegs": True,
-            "hashes_sources": True,
-            "weighs_statistics": True,
-            "splits_amounts": True,
-            "forgives_guesses": True,
-        },
-        9: {"preserves_images": True},
-    },
-)
+    detects_text: bool = True
+    caps_holdout: bool = True
+    finds_numbers: bool = True
+    reads_contents: bool = True
+    follows_modules: bool = True
+    skips_padding: bool = True
+    balances_tokens: bool = True

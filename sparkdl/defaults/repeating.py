@@ -1,4 +1,4 @@
-"""The arguments that repeat a fit: the user's settings, with the version of the defaults and the worker count.
+"""The arguments that repeat a fit: the user's settings and the worker count.
 
 The resolved values themselves would not repeat the fit, because a value that is set also switches rules off. For
 example, bagged networks vary the default learning rate but not an explicit one.

@@ -78,9 +78,9 @@ class ResolvedSettings(Mapping[str, Setting]):
     def to_arguments(self, **replacements: Any) -> dict[str, Any]:
         """Return the arguments with which `sparkdl.fit(rows, **arguments)` repeats the fit.
 
-        They are the user's settings, the version of the defaults and the worker count. The weights are bitwise
-        identical for the same rows, backend and processor type, unless the strategy is asynchronous, a time budget or
-        an interrupt ended the fit, or the fit was resumed with a different number of epochs or workers.
+        They are the user's settings and the worker count. The weights are bitwise identical for the same
+        release, rows, backend and processor type, unless the strategy is asynchronous, a time budget or an
+        interrupt ended the fit, or the fit was resumed with a different number of epochs or workers.
 
         Args:
             **replacements: Arguments of `fit` to add or replace. A model stores neither data nor code, so a separate

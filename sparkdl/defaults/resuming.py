@@ -1,7 +1,6 @@
 """The resolved values that a checkpoint stores, so that resuming does not depend on today's rules.
 
 A checkpoint also stores the user's settings. If these are unchanged, its values replace those that the rules choose.
-Older checkpoints have no such record, and rely on the version tables.
 """
 
 from __future__ import annotations
@@ -54,6 +53,8 @@ def find_stored_values(
     if record is None or given is None or record["format_version"] > FORMAT_VERSION:
         return None
     before = record["given"]
+    if before is None:  # the record holds only what the checkpoint's tensors depend on
+        return dict(record["values"])
     if describe_hyperparameter_changes(before["settings"], given["settings"]):
         return None
     # A program that extends the plain default length cannot know that the rules have chosen a longer one.

@@ -34,7 +34,6 @@ from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.columns import may_keep_layers_sparse
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
@@ -216,7 +215,7 @@ def _choose_network(
         if "network" in param_values:
             raise ConfigError("layers and network both define the network. Set only one of them.")
         is_new = param_values.get("initialModel") is None  # otherwise the fit takes the kinds from that model
-        if is_new and len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
+        if is_new and len(spec.features) == 1 and not spec.columns:
             kinds = {} if spec.shape or scales_arrays(spec) else detect_sparse_vectors(source, spec.features)
             spec = replace(spec, columns={name: replace(kind, scale="none") for name, kind in kinds.items()})
         return spec, partial(build_perceptron, tuple(param_values["layers"]))
@@ -244,9 +243,8 @@ def _infer_network(source: Source, spec: DataSpec, initial_model: Any) -> tuple[
     If `initial_model` is given, the inferred options are not applied, so that the model keeps its preprocessing.
     """
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
-    given = Selection(spec.features, has_split=True, max_table_width=MAX_ENTRIES, encodes_images=False).keep_to_version(
-        spec if model is None else model.data.spec
-    )
+    given = Selection(spec.features, has_split=True, max_table_width=MAX_ENTRIES, encodes_images=False)
+    given = given._replace(reads_contents=model is None or model.data.spec.reading.reads_contents)
     given = given.add_options(spec.to_dict())
     is_dense = model is not None and not model.data.spec.columns
     given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)

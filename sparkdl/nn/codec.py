@@ -20,7 +20,7 @@ from sparkdl.inputs import Input
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.losses.basic import Loss
-from sparkdl.storage.upgrade import KINDS_BY_PATH
+from sparkdl.storage.upgrade import FIRST_KINDS, KINDS_BY_PATH
 
 CustomClasses = Mapping[str, type] | Iterable[type]
 
@@ -178,19 +178,6 @@ _STORED_LOSSES = LOSSES | {
 BUILT_IN = _STORED_LAYERS | _STORED_LOSSES | INITIALIZERS | PARTS
 _LOSS_PARTS = _STORED_LOSSES | _register("containers.operator_graph:OperatorGraph") | PARTS
 
-# The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
-LEGACY_KINDS = frozenset({
-    "arctan", "arctanh", "avg_pool1d", "avg_pool2d", "batch_norm", "binary_cross_entropy", "binary_hinge",
-    "checkpointed", "concat", "constant", "conv1d", "conv2d", "conv2d_transpose", "cosine_distance", "crop2d", "dense",
-    "dropout", "elu", "embedding", "flatten", "gelu", "global_avg_pool", "glorot_normal", "glorot_uniform", "graph",
-    "group_norm", "gru", "he_normal", "he_uniform", "hinge", "huber", "input", "joint", "kl_divergence", "layer_norm",
-    "leaky_relu", "lecun_normal", "lecun_uniform", "locally_connected2d", "log", "log_sigmoid", "log_softmax", "lstm",
-    "mae", "max_pool1d", "max_pool2d", "mse", "multi_head_attention", "node", "ones", "orthogonal", "pad_channels",
-    "permute", "positional_encoding", "random_normal", "reconstruction", "relu", "reshape", "residual", "sequential",
-    "sigmoid", "silu", "simplernn", "softmax", "softmax_cross_entropy", "softplus", "tanh", "transformer_block",
-    "triplet", "up_sample2d", "zero_pad2d", "zeros",
-})  # fmt: skip
-
 
 def encode(obj: object) -> dict[str, Any]:
     """Convert a layer, loss or initializer to JSON-compatible data.
@@ -264,7 +251,7 @@ def _build_class_registry(
     Custom classes must derive from `base`. If `base` is None, layers, losses and initializers are all allowed.
     """
     supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
-    classes = {kind: built_in[kind] for kind in built_in if kind in LEGACY_KINDS} if legacy else built_in
+    classes = {kind: built_in[kind] for kind in built_in if kind in FIRST_KINDS} if legacy else built_in
 
     def find_custom_class(stored_name: str, location: ConfigLocation) -> type:
         if (kind := KINDS_BY_PATH.get(stored_name, "")) in classes:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl.api.training.base_models import use_stored_base
-from sparkdl.api.training.dataset import apply_version, explain_preparation, prepare_spec, read_data
+from sparkdl.api.training.dataset import explain_preparation, prepare_spec, read_data
 from sparkdl.api.training.from_config import build_fit_settings
 from sparkdl.api.training.plan import FitPlan, plan_for_data
 from sparkdl.api.training.request import FitRequest, list_given_values, resolve_arguments
@@ -88,9 +88,8 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     if not request.recipe.chooses_epochs and (request.weights is None or source.data is None):
         with_validation = replace(request, valid=None if config.data.valid is None else open_source(config.data.valid))
         declared = prepare_spec(with_validation)
-        start = StartingPoint({})
-        if (info := _describe_dataset_from_config(config, apply_version(declared, request, start))) is not None:
-            decisions = [*request.decisions, *explain_preparation(request, declared, start)]
+        if (info := _describe_dataset_from_config(config, declared)) is not None:
+            decisions = [*request.decisions, *explain_preparation(request, declared)]
             return _ConfiguredFit(replace(request, decisions=decisions), info)
     return _describe_dataset_from_rows(request)
 
@@ -124,10 +123,8 @@ def _describe_dataset_from_rows(request: FitRequest) -> _ConfiguredFit:
         )
     try:
         with read_data(replace(request, strategy=Auto(), workers=0)) as dataset:
-            info = dataset.shards.info
-            info = replace(info, spec=apply_version(info.spec, request, dataset.start))
             request = dataset.complete_request(request)
-            return _ConfiguredFit(request, info, dataset.count_bytes(), dataset.start)
+            return _ConfiguredFit(request, dataset.shards.info, dataset.count_bytes(), dataset.start)
     except DataError as e:
         raise DataError(
             f"Cannot infer the model's shape from data.train: {e} Set data.shape and data.classes to skip reading it."

@@ -37,7 +37,7 @@ class ChatFormat(SharedDefinition):
         special_tokens: The template's variables, such as `bos_token`.
         stops: IDs of the tokens that end an answer.
         is_verbatim: Whether a prompt that already contains the template's markup is treated as ordinary text.
-        is_legacy: Whether chats are encoded as in sparkdl 0.7.0, which marked the answers in the text of a whole chat.
+        reads_whole_text: Whether the answers are marked in the text of a whole chat, instead of being added to prompts.
     """
 
     definition: str = field(repr=False)
@@ -45,7 +45,7 @@ class ChatFormat(SharedDefinition):
     special_tokens: Mapping[str, str]
     stops: tuple[int, ...]
     is_verbatim: bool = field(default=False, kw_only=True)
-    is_legacy: bool = field(default=False, kw_only=True)
+    reads_whole_text: bool = field(default=False, kw_only=True)
 
     def encode_prompt(self, messages: Sequence[Message]) -> list[int]:
         """Return the token IDs of a chat up to the start of the next answer."""
@@ -60,9 +60,9 @@ class ChatFormat(SharedDefinition):
         """
         ids = list[int]()
         text = ""
-        write = self._write_legacy_example if self.is_legacy else self._write_example
+        write = self._split_whole_chat if self.reads_whole_text else self._write_example
         for sign, part in zip(itertools.cycle((1, -1)), write(messages)):
-            tokens = self._encode(part) if self.is_legacy else self._encode_after(text[-CONTEXT_CHARS:], part)
+            tokens = self._encode(part) if self.reads_whole_text else self._encode_after(text[-CONTEXT_CHARS:], part)
             ids += [sign * (token + 1) for token in tokens]
             text += part
         return np.array(ids, np.int32)
@@ -73,7 +73,7 @@ class ChatFormat(SharedDefinition):
         The loss must cover only answers, and the prompt before the last answer must be the same as in generation.
         """
         last = _find_answers(messages)[-1]
-        if not last or self.is_legacy:
+        if not last or self.reads_whole_text:
             return
         ids = self.encode_example(messages)
         trained = abs(ids[: np.flatnonzero(ids > 0).max(initial=-1) + 1]) - 1
@@ -114,7 +114,7 @@ class ChatFormat(SharedDefinition):
         parts = [prompt[start:end] for start, end in itertools.pairwise([*bounds, len(prompt)])]
         return [*parts, self._write_answer(messages[: last + 1])]
 
-    def _write_legacy_example(self, messages: Sequence[Message]) -> list[str]:
+    def _split_whole_chat(self, messages: Sequence[Message]) -> list[str]:
         text = self._render(messages, awaits_answer=False)
         bounds = [0]
         for i in _find_answers(messages):
@@ -166,7 +166,7 @@ class ChatFormat(SharedDefinition):
         first = text.find(answer, start)
         stops = filter(None, map(load_tokenizer(self.definition).id_to_token, self.stops))
         after = start if first < 0 else first + len(answer)
-        earliest = after if self.is_legacy else max(start, first)
+        earliest = after if self.reads_whole_text else max(start, first)
         ends = [at + len(stop) for stop in stops if (at := text.find(stop, max(earliest, after - len(stop)))) >= 0]
         if not ends:
             raise DataError(
@@ -194,7 +194,7 @@ class ChatFormat(SharedDefinition):
     def _render(self, messages: Sequence[Message], *, awaits_answer: bool) -> str:
         _check_sandbox()
         options = {"add_generation_prompt": awaits_answer, "enable_thinking": False, **self.special_tokens}
-        options |= {} if self.is_legacy else {"tools": None, "documents": None}
+        options |= {} if self.reads_whole_text else {"tools": None, "documents": None}
         try:
             return str(_compile_template(self.template).render(messages=list(messages), **options))
         except (jinja2.TemplateError, TypeError, ArithmeticError) as e:

@@ -170,8 +170,8 @@ class Tokenizer(SharedDefinition):
         first_tokens = 1 + np.searchsorted(inner[:, 1], ends - lengths)
         return TokenizedWords(text, np.array(encoding.ids) + 1, first_tokens, np.column_stack([ends - lengths, ends]))
 
-    def split_legacy_words(self, value: str | Sequence[str | None]) -> TokenizedWords:
-        """Like `split_words`, but split a text as the tokenizer does, which is how sparkdl 0.7.0 read it.
+    def split_by_tokenizer(self, value: str | Sequence[str | None]) -> TokenizedWords:
+        """Like `split_words`, but split a text as the tokenizer does.
 
         :meta private:
         """

@@ -5,11 +5,16 @@ docs/upgrading.md lists the formats.
 
 from __future__ import annotations
 
+import copy
+import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
 from sparkdl.errors import ModelFormatError, SparkdlError
 
+log = logging.getLogger(__name__)
+
+LAST_VERSION = 10  # releases up to 0.9.0 numbered their defaults, in `data.defaults_version`
 # The dotted configuration key in a stored file, and today's name within the same section.
 RENAMED_KEYS = {
     "evaluation.certainty": "confidence",
@@ -27,6 +32,51 @@ KINDS_BY_PATH = {
     "sparkdl.tasks._denoising.network:DenoisingLoss": "denoising_loss",
     "sparkdl.tasks._forecasting.loss:ForecastLoss": "forecast_loss",
 }
+# The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
+FIRST_KINDS = frozenset({
+    "arctan", "arctanh", "avg_pool1d", "avg_pool2d", "batch_norm", "binary_cross_entropy", "binary_hinge",
+    "checkpointed", "concat", "constant", "conv1d", "conv2d", "conv2d_transpose", "cosine_distance", "crop2d", "dense",
+    "dropout", "elu", "embedding", "flatten", "gelu", "global_avg_pool", "glorot_normal", "glorot_uniform", "graph",
+    "group_norm", "gru", "he_normal", "he_uniform", "hinge", "huber", "input", "joint", "kl_divergence", "layer_norm",
+    "leaky_relu", "lecun_normal", "lecun_uniform", "locally_connected2d", "log", "log_sigmoid", "log_softmax", "lstm",
+    "mae", "max_pool1d", "max_pool2d", "mse", "multi_head_attention", "node", "ones", "orthogonal", "pad_channels",
+    "permute", "positional_encoding", "random_normal", "reconstruction", "relu", "reshape", "residual", "sequential",
+    "sigmoid", "silu", "simplernn", "softmax", "softmax_cross_entropy", "softplus", "tanh", "transformer_block",
+    "triplet", "up_sample2d", "zero_pad2d", "zeros",
+})  # fmt: skip
+# The `ReadingOptions` that each version of the defaults switched on.
+READING_SINCE = {
+    2: ("adapts_encodings", "embeds_identifiers", "checks_grouped_split", "detects_text"),
+    3: ("normalizes_images", "checks_labels", "stratifies_split", "summarizes_labels", "transforms_targets"),
+    6: ("embeds_rare_codes",),
+    7: ("counts_distinct_ids", "caps_holdout"),
+    8: ("reduces_jpegs", "hashes_sources", "weighs_statistics", "splits_amounts", "forgives_guesses", "finds_numbers"),
+    9: ("preserves_images", "reads_contents", "follows_modules", "skips_padding"),
+    10: ("balances_tokens",),
+}
+# The `LocalStepPolicy` of versions 6 and 7. Earlier ones derived nothing, and checkpoints of later ones store theirs.
+LOCAL_STEPS = {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"}
+
+
+def upgrade(kind: Literal["model", "data", "checkpoint", "journal", "config"], record: Mapping[str, Any]) -> Any:
+    """Convert a stored record of any age to today's form, in which explicit values replace releases and versions.
+
+    Args:
+        kind: "model" for model.json, "data" for a `DataInfo`, "checkpoint" for state.json, "journal" for the settings
+            of a search, or "config" for the sections of a configuration.
+        record: The parsed JSON object, which is not modified.
+
+    Returns:
+        The upgraded copy.
+    """
+    steps = {
+        "model": _upgrade_model,
+        "data": _upgrade_data,
+        "checkpoint": _upgrade_checkpoint,
+        "journal": _upgrade_journal,
+        "config": _upgrade_config,
+    }
+    return steps[kind](dict(record))
 
 
 def check_format_version(
@@ -65,31 +115,141 @@ def check_format_version(
     return version
 
 
-def upgrade_key(key: str) -> str:
-    """Return today's name of a stored dotted configuration key."""
-    return f"{key.partition('.')[0]}.{RENAMED_KEYS[key]}" if key in RENAMED_KEYS else key
+def convert_defaults_version(version: int | None) -> dict[str, Any]:
+    """Return the `ReadingOptions` in which a value of `data.defaults_version` differs from today's."""
+    version = version or LAST_VERSION
+    options: dict[str, Any] = {
+        name: False for since in READING_SINCE if since > version for name in READING_SINCE[since]
+    }
+    return options | {"max_irregular_classes": 100} if version == 1 else options
 
 
-def upgrade_keys(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy the sections of a stored configuration, with today's names for their keys."""
-    upgraded = dict(config)
-    for section, table in config.items():
-        if isinstance(table, Mapping):
-            upgraded[section] = {RENAMED_KEYS.get(f"{section}.{key}", key): value for key, value in table.items()}
-    return upgraded
+def warn_of_defaults_version(version: int | None) -> None:
+    """Warn that an earlier value of `data.defaults_version` no longer selects the hyperparameters."""
+    if version is not None and version < LAST_VERSION:
+        log.warning(
+            "data.defaults_version = %d selects only how rows are read and split. The network and the training get "
+            "today's defaults, so set the values that matter to you, and remove the key",
+            version,
+        )
 
 
 def upgrade_toml(config: Mapping[str, Any]) -> dict[str, Any]:
     """Upgrade the only renamed key that `to_toml()` has written: that of a searched strategy, in 0.2.0."""
-    return {**config, **upgrade_keys({"strategy": config["strategy"]})} if "strategy" in config else dict(config)
+    return {**config, **_upgrade_config({"strategy": config["strategy"]})} if "strategy" in config else dict(config)
 
 
-def rename_custom_task(data: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy the spec of a stored `DataInfo`, and prefix "custom_" to a custom task whose name is now built in."""
+def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
+    for section, table in config.items():
+        if isinstance(table, Mapping):
+            config[section] = {RENAMED_KEYS.get(f"{section}.{key}", key): value for key, value in table.items()}
+    for sections in (config, config.get("omitted", {})):
+        if "data" in sections:
+            sections["data"] = {key: value for key, value in sections["data"].items() if key != "defaults_version"}
+    return config
+
+
+def _upgrade_model(model: dict[str, Any]) -> dict[str, Any]:
+    return model | {"data": _mark_text_columns(model["data"], model.get("sparkdl_version"))}
+
+
+def _mark_text_columns(data: Any, release: str | None) -> Any:
+    """Copy a `DataInfo`, and name how the release that trained its language model or tagger has read the text."""
+    if not data or not any(
+        kind["kind"] in ("chat", "tagged_text") for kind in data["spec"].get("columns", {}).values()
+    ):
+        return data
+    data = copy.deepcopy(data)
+    kinds = [*data["spec"]["columns"].values(), *(column["kind"] for column in data["preprocess"].get("table", ()))]
+    for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):
+        trained_by = kind.pop("_release", release)  # which 0.9.0 added when it saved such a model again
+        if trained_by == "0.7.0":
+            kind["_reads_whole_text"] = True
+        if kind["kind"] == "chat" and trained_by in ("0.7.0", "0.8.0"):
+            kind["_keeps_markup"] = True
+            kind.setdefault("prompt_format", "text" if trained_by == "0.7.0" else "chat")
+    return data
+
+
+def _upgrade_data(data: dict[str, Any]) -> dict[str, Any]:
     spec = dict(data["spec"])
     name = spec.get("task")
     # Segmentation came with the reading options in 0.6.0, and the other tasks with "preserves_images" in 0.7.0.
     was_built_in = "reading" in data and (name == "segmentation" or "preserves_images" in data["reading"])
     if name in ("segmentation", "tagging", "generation") and (data.get("replaces_task") or not was_built_in):
         spec["task"] = f"custom_{name}"
-    return spec
+    reading = convert_defaults_version(spec.pop("defaults_version", 1)) | data.get("reading", {})
+    return data | {"spec": spec, "reading": reading}
+
+
+def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Upgrade the flattened settings of a run. "run" gets the `RunOptions` that follow from `data.revision`."""
+    settings = {
+        f"{key.partition('.')[0]}.{RENAMED_KEYS[key]}" if key in RENAMED_KEYS else key: stored[key] for key in stored
+    }
+    if "run" not in settings:
+        # Releases before 0.6.0 stored no revision. Revision 2 came with 0.5.0, as did `training.effort`.
+        revision = settings.pop("data.revision", 2 if "training.effort" in settings else 1)
+        settings["run"] = {
+            "learns_full_state": revision >= 2,
+            "reads_contents": revision >= 3,
+            "guesses_features": revision >= 4,
+            "imports_training_step": revision >= 5,
+        }
+    return settings
+
+
+def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
+    if "run" not in settings:
+        settings["data.reading"] = convert_defaults_version(settings.pop("data.defaults_version", 1))
+    return _upgrade_settings(settings)
+
+
+def _upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
+    about = copy.deepcopy(state.get("about", {}))
+    if "run" in about.get("settings", ()):
+        return state
+    # The oldest format describes no data. Such a fit has always been resumed with version 2.
+    version = about["data"]["spec"].get("defaults_version", 1) if "data" in about else 2
+    about["reading"] = convert_defaults_version(version)
+    if "settings" in about:
+        about["data"] = _mark_text_columns(about["data"], state.get("versions", {}).get("sparkdl"))
+        about["bag_settings"] = _select_bag_settings(about["settings"])
+        about["settings"] = _upgrade_settings(about["settings"])
+    resolved = about.setdefault(
+        "resolved", {"format_version": 1, "given": None, "values": _list_values(about, version)}
+    )
+    if resolved["given"] is not None:
+        given = resolved["given"]["settings"]
+        given["omitted"] = [name for name in given["omitted"] if name != "defaults_version"]
+    if version < 9:
+        resolved["values"]["finisher"] = (resolved["values"].get("finisher") or {}) | {"shrinks": False}
+    return state | {"about": about}
+
+
+def _list_values(about: Mapping[str, Any], version: int) -> dict[str, Any]:
+    """Return the resolved values on which the tensors and the position of a checkpoint before 0.6.0 depend."""
+    training = {key.removeprefix("training."): value for key, value in about.get("batches", {}).items()}
+    is_large = sum(about.get("data", {}).get("train_counts", ())) > 100_000
+    return {
+        "training": training | {"recipe": False},
+        "suits_large_batches": version >= 6 or (version >= 4 and (is_large or "bags" in about)),
+        "local_steps": LOCAL_STEPS if version >= 6 else {},
+        "finisher": {} if version >= 7 else {"variants": [{}], "uses_all_rows": False},
+    }
+
+
+def _select_bag_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings in the digest of a fit's finished networks, which left out all that 0.5.0 lacked."""
+    added = ["data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe"]
+    added += [
+        "data.pixel_range",
+        "data.palette",
+        "data.spaced_tags",
+        "data.tag_names",
+        "training.int8",
+        "data.revision",
+    ]
+    kept = {key: value for key, value in settings.items() if key not in added}
+    kept = {key: value for key, value in kept.items() if value or not key.endswith((".amounts", ".lora_rank"))}
+    return {key: value for key, value in kept.items() if value is not None or not key.endswith(".padding")}

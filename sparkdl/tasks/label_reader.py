@@ -54,7 +54,7 @@ class LabelReader:
         """Keep only what concerns the labels, so that the reader is small enough to send to the executors."""
         settings = {name: getattr(data.spec, name) for name in LABEL_SETTINGS}
         spec = DataSpec((FEATURE,), text=data.evaluation_spec.text, handle_invalid="skip", **settings)
-        spec = spec.with_version_of(data.spec)
+        spec = spec.with_reading_of(data.spec)
         return cls(task, replace(data, spec=spec, shape=(1,), preprocess=Preprocess(spec.dtype)))
 
     @classmethod

@@ -201,8 +201,8 @@ class TaskLifecycle:
         """Return the name and the object of the configuration section in which the user describes the columns."""
         return "data", spec
 
-    def with_revision(self, revision: int) -> Self:
-        """Return the task that converts rows to examples as a resumed run did. See `config.settings.REVISION`."""
+    def with_basic_state(self) -> Self:
+        """Return the task that converts rows to examples for a run without `RunOptions.learns_full_state`."""
         return self
 
     def limit_state(self, saved: Mapping[str, Any]) -> Self:

@@ -14,7 +14,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
-from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
+from sparkdl.defaults.local_steps import LocalStepPolicy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import (
@@ -302,8 +302,8 @@ class FitSpec:
 
     @property
     def local_steps(self) -> LocalStepPolicy:
-        """The policy of model averaging and gossip: the one that the fit has resolved, or else the data's."""
-        return self._local_steps or choose_policy(self.info.spec)
+        """The policy of model averaging and gossip: the fit's, or else one that derives nothing."""
+        return self._local_steps or LocalStepPolicy()
 
     @cached_property
     def sparse_embeddings(self) -> SparseEmbeddings | None:

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
 from sparkdl._typing import Label
 from sparkdl.api.filesystem import resolve_filesystem
-from sparkdl.api.training.dataset import adapt_to_columns, apply_version
+from sparkdl.api.training.dataset import adapt_to_columns
 from sparkdl.api.training.request import FitRequest, resolve_arguments
-from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import resolve_loss
 from sparkdl.backends import LocalBackend
 from sparkdl.config.choices import ModelConfig
 from sparkdl.config.sections import TuneConfig
-from sparkdl.config.settings import get_revision
-from sparkdl.defaults.version_choice import apply_search_version
+from sparkdl.config.settings import get_run_options
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.samplers.evolution import Evolution
@@ -52,7 +49,7 @@ def resolve_search(
     # A builder function may lack defaults for the searched arguments.
     first = settings.with_overrides({key: keys[key].get_grid_values(2)[0] for key in keys if key.startswith("model.")})
     saved = read_search_settings(resolve_filesystem(tune.folder), tune.folder) if tune.folder else {}
-    modules = ModuleCache(is_released=get_revision(saved) < 5)
+    modules = ModuleCache(is_plain=not get_run_options(saved).imports_training_step)
     request = resolve_arguments(
         data,
         settings.data,
@@ -64,7 +61,7 @@ def resolve_search(
     )
     request = adapt_to_columns(request)
     resolved = request.settings
-    if shares_negatives(resolved.loss):  # each trial decides that again, under the version of the journal
+    if shares_negatives(resolved.loss):  # each trial decides that again
         resolved = replace(resolved, loss=resolve_loss(request.spec, settings.loss))
     settings = replace(
         settings,
@@ -118,16 +115,3 @@ def _add_ranking_metric(settings: TrialSettings, request: FitRequest, tune: Tune
     if metric is None or metric in metrics:
         return settings
     return replace(settings, training=replace(settings.training, metrics=(*metrics, metric)))
-
-
-def share_version(
-    settings: TrialSettings, tune: TuneConfig, request: FitRequest, start: StartingPoint, journal: Mapping[str, Any]
-) -> TrialSettings:
-    """Give all trials one version of the defaults: that of the journal, or else the one that a fit would choose."""
-    strategies = []
-    for key in {"strategy", "strategy.name"} & {*tune.space.distributions}:
-        for choice in getattr(tune.space.distributions[key], "values", ()):
-            with suppress(ConfigError):  # an invalid choice fails as a trial
-                strategies.append(settings.with_overrides({key: choice}).strategy or Auto())
-    spec = apply_version(settings.data, request, start)
-    return replace(settings, data=apply_search_version(spec, strategies, journal))

@@ -18,8 +18,8 @@ from sparkdl.nn.torch_types import is_torch_module
 class ModuleCache:
     """Imports each distinct module once, with the arguments of the first call. `torch.export` is not thread-safe."""
 
-    def __init__(self, *, is_released: bool = False) -> None:
-        self._import = partial(import_network_and_loss, is_released=is_released)
+    def __init__(self, *, is_plain: bool = False) -> None:
+        self._import = partial(import_network_and_loss, is_plain=is_plain)
         self._arguments: tuple[Any, DataSpec, Sequence[Label] | None, Any] | None = None
         self._imported: dict[str, Adapted] = {}
         self._lock = threading.Lock()

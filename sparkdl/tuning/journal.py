@@ -20,7 +20,7 @@ from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.outputs import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
-from sparkdl.storage.upgrade import check_format_version, upgrade_key
+from sparkdl.storage.upgrade import check_format_version, upgrade
 from sparkdl.tuning._limits import UNITS
 from sparkdl.tuning.trial_job import StateFiles
 
@@ -72,7 +72,7 @@ class TrialRecord:
 def read_search_settings(files: Files, folder: str) -> dict[str, Any]:
     """Return the saved settings of the hyperparameter search in `folder`, or {} if they are missing or unreadable."""
     try:
-        return dict(read_checksummed_json(files, posixpath.join(folder, SEARCH))["about"])
+        return dict(upgrade("journal", read_checksummed_json(files, posixpath.join(folder, SEARCH))["about"]))
     except (OSError, KeyError, TypeError, ValueError):
         return {}
 
@@ -143,7 +143,8 @@ class TrialJournal:
         try:
             stored = read_checksummed_json(self._files, path)
             check_format_version(stored, FORMAT_VERSION, f"The search journal {path}")
-            stored_settings = {upgrade_key(key): value for key, value in redact(dict(stored["about"])).items()}
+            stored_settings = redact(upgrade("journal", stored["about"]))
+            del stored_settings["data.reading"]  # which the search has adopted
             records = [TrialRecord.from_json(record) for record in stored["records"]]
         except FileNotFoundError:
             return []

@@ -38,13 +38,14 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config.choices import ModelConfig
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.config.sections import TuneConfig
-from sparkdl.config.settings import REVISION, flatten_settings, get_revision
+from sparkdl.config.settings import RUN, flatten_settings, get_run_options
 from sparkdl.data import DataInfo
 from sparkdl.data.io.warnings import inherit_logged_warnings, warn_once
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import Inference
-from sparkdl.defaults.version_choice import warn_of_lost_omissions
+from sparkdl.defaults.omissions import warn_of_lost_omissions
+from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
@@ -65,7 +66,7 @@ from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.train.config import Training
 from sparkdl.train.interrupt import OnInterrupt, propagate_stop, stop_on_interrupt
-from sparkdl.tuning._arguments import resolve_search, share_version
+from sparkdl.tuning._arguments import resolve_search
 from sparkdl.tuning._limits import OVER_LIMIT, SizeLimits
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
@@ -278,9 +279,9 @@ def run_search(
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         saved = read_search_settings(files, folder)
-        start = replace(start, revision=get_revision(saved))
+        reading = ReadingOptions(**saved["data.reading"]) if saved else None
+        start = replace(start, options=get_run_options(saved), reading=reading)
         inference = _choose_shared_inference(request, tune, start, saved)
-        settings = share_version(settings, tune, request, start, saved)
         shard_cache = stack.enter_context(ShardCache(request, start, inference, tune.workers, master))
         patterns = (freeze,) if isinstance(freeze, str) else tuple(freeze)
         follows_fit = saved.get(FOLLOWS_FIT, not saved)
@@ -379,7 +380,8 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "tune.monitor": trial_factory.monitored_metric,
         "tune.ensemble": trial_factory.tune.ensemble,
         "data.rows": info.checksum,
-        REVISION: trial_factory.start.revision,
+        RUN: trial_factory.start.options._asdict(),
+        "data.reading": info.spec.reading._asdict(),
         **{key: getattr(trial_factory.shard_cache.inference, name) for key, name in INFERENCE_KEYS.items()},
         FOLLOWS_FIT: trial_factory.follows_fit,
     }

@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.dataset import Dataset, apply_version, explain_preparation, prepare_spec
+from sparkdl.api.training.dataset import Dataset, explain_preparation, inherit_reading, prepare_spec
 from sparkdl.api.training.execution import Outcome, finish
 from sparkdl.api.training.finishing import awaits_refit
 from sparkdl.api.training.networks import drop_input_layer
@@ -203,7 +203,7 @@ class TrialFactory:
         return replace(request, separates_networks=separates_networks, has_size_limit=has_size_limit)
 
     def _prepare_spec(self, request: FitRequest) -> DataSpec:
-        return apply_version(prepare_spec(request), request, self.start)
+        return inherit_reading(prepare_spec(request), request, self.start)
 
     def _read(self, request: FitRequest) -> Dataset:
         """Return a trial's dataset from the shard cache. A trial with one worker is planned as a single thread."""
@@ -214,7 +214,7 @@ class TrialFactory:
         cluster = describe_cluster(request, strategy, workers, slots._replace(tasks=workers, dynamic=False))
         backend, shards = self.shard_cache.get_or_materialize(self._prepare_spec(request), cluster.place)
         loss = cast("Loss | None", request.settings.loss)
-        decisions = explain_preparation(request, prepare_spec(request), self.start)
+        decisions = explain_preparation(request, prepare_spec(request))
         return Dataset(shards, cluster.place(workers), loss, self.start, cluster, backend, decisions=decisions)
 
     def _plan(self, values: Values) -> tuple[FitPlan, Dataset]:

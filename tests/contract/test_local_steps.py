@@ -322,7 +322,6 @@ def test_several_hosts_get_one_replica_each(monkeypatch):
     np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-10)
     np.testing.assert_allclose(fit_blobs(elastic).params, expected_center.params, rtol=0, atol=1e-10)
     assert fit_blobs(ModelAveraging(2, replicas="workers")).history["replicas"] == [4, 4]
-    assert fit_blobs(ModelAveraging(2), spec={"defaults_version": 5}).history["replicas"] == [4, 4]
 
 
 @pytest.fixture(scope="module")
@@ -349,10 +348,8 @@ def test_the_default_adam_shares_its_state_among_many_replicas(task):
 def test_only_omitted_options_of_a_new_model_are_derived():
     assert fit_blobs(ModelAveraging()).history["period"] == [2, 2]
     assert fit_blobs(ModelAveraging(8)).history["period"] == [8, 8]
-    assert fit_blobs(ModelAveraging(), spec={"defaults_version": 5}).history["period"] == [8, 8]
     assert fit_blobs(Gossip(), 2).history["period"] == [2, 2]
     assert fit_blobs(Gossip(), 2, optimizer="adam").history["period"] == [1, 1]
-    assert fit_blobs(Gossip(), 2, spec={"defaults_version": 7}).history["period"] == [1, 1]
     assert fit_blobs(Gossip(), 2, optimizer="muon").history["period"] == [2, 2]
     assert fit_blobs(Gossip(period=1), 2, optimizer="muon").history["period"] == [1, 1]
 

@@ -102,13 +102,12 @@ def test_four_replicas_get_the_whole_batch_each_and_twice_the_epochs(strategy):
         (ModelAveraging(), {"training": {"batch_size": 32}}),
         (ModelAveraging(), {"optimizer": {"lr": 0.003}, "training": {"recipe": True}}),
         (ModelAveraging(), {"callbacks": [TimeBudget(3600)]}),
-        (ModelAveraging(), {"spec": SPEC | {"defaults_version": 7}, "training": {"recipe": True}}),
         (ModelAveraging(), {"net": LAYERS}),
         (ModelAveraging(50), {}),
         (ModelAveraging(start_step=100), {}),
         (Gossip(period=50), {}),
     ],
-    ids=["epochs", "batch", "rate", "budget", "version", "adam", "period", "start", "gossip-period"],
+    ids=["epochs", "batch", "rate", "budget", "adam", "period", "start", "gossip-period"],
 )
 def test_a_setting_that_counts_on_the_usual_batches_keeps_them(strategy, options):
     assert describe(plan(strategy, **options)) == describe(plan(AllReduce(), **options))
@@ -236,7 +235,6 @@ def test_further_bags_train_as_they_do_after_allreduce(monkeypatch):
         (ModelAveraging(4), {"optimizer": "sgd"}, 32),
         (ModelAveraging(4, bits=16), {"optimizer": "sgd"}, 16),
         (ModelAveraging(), {"training": {"dtype": "float64"}}, 32),
-        (ModelAveraging(), {"spec": SPEC | {"defaults_version": 7}}, 32),
         (ModelAveraging(compressor=TopK()), {}, 32),
         (Gossip(), {}, 16),
         (Gossip(period=1), {"optimizer": "sgd"}, 32),

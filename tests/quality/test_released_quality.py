@@ -8,12 +8,8 @@ import statistics
 import pytest
 
 import sparkdl
-from sparkdl.apps.tabular.bagging import BAGGING
-from sparkdl.apps.tabular.defaults import TABULAR
-from sparkdl.defaults.local_steps import POLICIES
-from sparkdl.defaults.networks import NETWORKS
+from sparkdl.defaults import local_steps, networks
 from tests.support import quality
-from tests.support.defaults import patch_default
 from tests.support.quality_records import FILES, LATEST, RECORDS, list_better_releases, run_program
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -30,16 +26,13 @@ def test_program_is_no_worse_than_in_any_release(name, spark):
 @pytest.mark.parametrize(
     ("name", "default", "value"),
     [
-        ("zeros_money_and_percent", BAGGING, {"bags": 1}),  # 11 % more error
+        ("zeros_money_and_percent", "sparkdl.apps.tabular.bagging.BAGS", 1),  # 11 % more error
         ("forecasting", "sparkdl.apps.forecasting.seasons.HALF_LIFE", 1.5),  # 10 %
         ("recommendation", "sparkdl.apps.recommendation.defaults.STEP_BUDGET", 64),  # 19 %
     ],
 )
 def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch):
-    if isinstance(default, str):
-        monkeypatch.setattr(default, value)
-    else:
-        patch_default(monkeypatch, default, **value)
+    monkeypatch.setattr(default, value)
     error, _ = run_program(name)
     assert FILES[-1]["version"] in list_better_releases(name, error)
     assert error < 1.25 * statistics.fmean(LATEST[name]["errors"])
@@ -48,22 +41,25 @@ def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch)
 @pytest.mark.parametrize(
     ("name", "default", "value"),
     [
-        ("large_table", TABULAR, {"large_batch_lr": 0.004}),
+        ("large_table", "sparkdl.apps.tabular.defaults.LARGE_BATCH_LR", 0.004),
         # The replicas' rates are halved instead of doubled.
-        ("model_averaging", POLICIES, {"max_rate_factor": 0.5}),
-        ("gossip", POLICIES, {"min_period": 1000, "max_period": 1000}),
-        ("short_cnn", NETWORKS, {"lr": 0.002}),
+        ("model_averaging", "sparkdl.defaults.local_steps.POLICY", local_steps.POLICY._replace(max_rate_factor=0.5)),
+        (
+            "gossip",
+            "sparkdl.defaults.local_steps.POLICY",
+            local_steps.POLICY._replace(min_period=1000, max_period=1000),
+        ),
+        ("short_cnn", "sparkdl.defaults.networks.NETWORKS", networks.NETWORKS._replace(lr=0.002)),
     ],
 )
 def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):
-    patch_default(monkeypatch, default, **value)
+    monkeypatch.setattr(default, value)
     assert FILES[-1]["version"] in list_better_releases(name, quality.PROGRAMS[name](seed=0).error)
 
 
-@pytest.mark.parametrize(("net", "spec"), [({"name": "tabular", "bags": 1}, {}), ("tabular", {"defaults_version": 2})])
-def test_one_network_gives_the_embedding_width_of_0_2_0(net, spec):
+def test_one_network_gives_the_embedding_width_of_0_2_0():
     rows, signal, _ = quality.make_typed_rows()
-    spec = sparkdl.DataSpec(list(rows), "y", task="regression", **spec)
-    model = quality.fit(rows.assign(y=signal)[: quality.TRAIN_ROWS], spec, 0, net)
+    spec = sparkdl.DataSpec(list(rows), "y", task="regression")
+    model = quality.fit(rows.assign(y=signal)[: quality.TRAIN_ROWS], spec, 0, {"name": "tabular", "bags": 1})
     assert list(model.embed(rows[:2]).shape[1:]) == RECORDS["0.2.0"]["regression"]["outputs"]["embed"] == [512]
     assert RECORDS["0.3.0"]["regression"]["outputs"]["embed"] == [5 * 512]

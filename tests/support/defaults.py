@@ -1,8 +1,11 @@
 """Changing a default for one test."""
 
-from sparkdl.defaults.versions import NEWEST_VERSION
+
+def patch_default(monkeypatch, module, name, **values):
+    """Replace fields of the named tuple that is the constant `name` of a module."""
+    monkeypatch.setattr(module, name, getattr(module, name)._replace(**values))
 
 
-def patch_default(monkeypatch, table, **values):
-    """Replace values in the newest version of a `VersionTable`."""
-    monkeypatch.setitem(table.rows, NEWEST_VERSION, table.rows[NEWEST_VERSION]._replace(**values))
+def patch_options(monkeypatch, options, **values):
+    """Change the defaults of the class `ReadingOptions` or `RunOptions`, as if new fits had other values."""
+    monkeypatch.setattr(options.__new__, "__defaults__", tuple(options(**values)))

@@ -1,12 +1,7 @@
-"""The plans of many fits under each version of the defaults.
-
-`python -m tests.support.plans VERSION...` records versions in `tests/golden/plans`. The file of a version holds what
-differs from the version before it.
-"""
+"""The plans of many fits. `python -m tests.support.plans` records them in `tests/golden/plans.json`."""
 
 import json
 import logging
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,7 +20,7 @@ from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServe
 from sparkdl.strategies._local_steps import adapt_to_replicas
 from tests.support.task_cases import CASES, ENCODER
 
-GOLDEN = Path(__file__).parents[1] / "golden" / "plans"
+GOLDEN = Path(__file__).parents[1] / "golden" / "plans.json"
 WORKERS = 8
 N = np.arange(240)
 TABLE = pa.table(
@@ -90,10 +85,10 @@ def list_scenarios(network):
             yield f"{rows} {name}", rows, {}, strategy
 
 
-def describe_plans(network, version):
+def describe_plans(network):
     """Plan each scenario as if the network's data had the scenario's number of rows."""
     data, net, spec = NETWORKS[network]
-    spec = replace(resolve_spec(spec), defaults_version=version)
+    spec = resolve_spec(spec)
     with read_data(resolve_arguments(data, spec, FitSettings(net), workers=1)) as dataset:
         info = dataset.shards.info
     plans = {f"{network} data": describe_data(info)}
@@ -151,26 +146,12 @@ def describe_plan(plan):
     return values
 
 
-def read_plans(version):
-    plans = {}
-    for number in range(1, version + 1):
-        for name, changes in json.loads((GOLDEN / f"{number}.json").read_text()).items():
-            plans[name] = plans.get(name, {}) | changes
-    return plans
-
-
-def record_plans(version):
-    before = read_plans(version - 1)
-    lines = []
-    for network in NETWORKS:
-        for name, plan in describe_plans(network, version).items():
-            changes = {key: value for key, value in plan.items() if name not in before or value != before[name][key]}
-            if changes:
-                lines.append(f"{json.dumps(name)}: {json.dumps(changes)}")
-    (GOLDEN / f"{version}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+def record_plans():
+    plans = {name: plan for network in NETWORKS for name, plan in describe_plans(network).items()}
+    lines = [f"{json.dumps(name)}: {json.dumps(plan)}" for name, plan in plans.items()]
+    GOLDEN.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
-    for argument in sys.argv[1:]:
-        record_plans(int(argument))
+    record_plans()

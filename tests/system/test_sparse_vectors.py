@@ -52,8 +52,8 @@ def test_numbers_beside_hashed_words_are_learned(assembled, tmp_path):
     assert tuned.data.preprocess.column_kinds == kinds
 
 
-@pytest.mark.parametrize(("version", "numbers"), [(7, ()), (8, (0,))])
-def test_numbers_are_found_from_version_8(version, numbers):
+@pytest.mark.parametrize(("version", "numbers"), [(7, ()), (None, (0,))])
+def test_numbers_are_found_unless_the_reading_options_forbid_it(version, numbers):
     spec = sparkdl.DataSpec("features", "label", defaults_version=version)
     model = sparkdl.fit(YEARS, "mlp", spec, **QUICK)
     assert model.data.preprocess.column_kinds["features"].numbers == numbers

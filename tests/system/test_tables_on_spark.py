@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 import json
 import shutil
-from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -68,7 +67,7 @@ def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> 
         {"strategy": AllReduce(), "workers": 2},
     )
     model = sparkdl.fit(table, recipe, SPEC, training=Training(epochs=1), **settings)  # type: ignore[arg-type]
-    spec = recipe.apply_preprocessing_defaults(replace(SPEC, defaults_version=model.data.spec.defaults_version), False)
+    spec = recipe.apply_preprocessing_defaults(SPEC, False)
     with materialize_shards(frame.repartition(2), spec, workers=2) as (_, shards):
         assert shards.info.preprocess.to_json() == model.data.preprocess.to_json()
         assert shards.info.checksum == model.data.checksum

@@ -36,7 +36,7 @@ from sparkdl.data.tabular.string_columns import (
 )
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
-from sparkdl.defaults.columns import Inference, may_detect_text, may_find_vector_numbers
+from sparkdl.defaults.columns import Inference
 from sparkdl.defaults.sources import SettingSource
 
 log = logging.getLogger(__name__)
@@ -213,12 +213,12 @@ def detect_text_and_vectors(spec: DataSpec, sample: ColumnSample) -> DataSpec:
                 name,
                 list(numbers),
             )
-    is_open = may_detect_text(spec) and not (declares_array(spec) or spec.standardize)
+    is_open = spec.reading.detects_text and not (declares_array(spec) or spec.standardize)
     kinds: dict[str, Kind] = {}
     for name in (name for name in spec.features if name in sample.values and name not in spec.columns):
         values = sample.values[name]
         if is_open and (kind := detect_text_or_sparse_vector(pa.chunked_array([values]), spec.missing)):
-            if isinstance(kind, SparseVector) and may_find_vector_numbers(spec):
+            if isinstance(kind, SparseVector) and spec.reading.finds_numbers:
                 kind = replace(kind, numbers=_find_vector_numbers(sample, name, kind.size))
             kinds[name] = kind
         elif name in sample.attributes and (size := measure_word_vectors(values[:DENSITY_ROWS])):

@@ -157,7 +157,7 @@ def _find_main_input(
     images = [column.name for column in columns if column.holds == "images"]
     # Beside a flat array, ids that repeat are features, as in a table of ratings.
     has_nested = any(column.lists and column.lists.depth > 1 for column in columns)
-    keys = {column.name for column in columns if column.is_key and (has_nested or _names_rows(column, given))}
+    keys = {column.name for column in columns if column.is_key and (has_nested or _names_rows(column))}
     if has_nested and len(columns) == 2:  # a key repeats if the rows do, or if a subject has several recordings
         keys |= {column.name for column in columns if pa.types.is_integer(column.type) or column.kind == "category"}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
@@ -203,13 +203,13 @@ def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> d
     (key,) = others
     is_key = key.is_key and key.is_distinct and key.kind != "time"
     # Large amounts and measurements are distinct too.
-    is_key &= given.trusts_guesses or key.counts_rows or _names_rows(key, given)
+    is_key &= key.counts_rows or _names_rows(key)
     return {key.name: f"it is the key of {format_names(lists)}"} if is_key else {}
 
 
-def _names_rows(column: ColumnProfile, given: Selection) -> bool:
+def _names_rows(column: ColumnProfile) -> bool:
     """Return whether a column identifies rows: it holds unique strings, or unique values and is named like an id."""
-    holds_names = is_text(column.type) and (column.kind != "number" or given.trusts_guesses)
+    holds_names = is_text(column.type) and column.kind != "number"
     return column.is_row_id or (column.is_distinct and holds_names)
 
 

@@ -52,10 +52,6 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
     given = detect_task(sample, spec, names, given, has_images=has_images, path=path)
     columns = list(order_texts(columns, list(source.get_file_formats()), given))
-    if given.earlier_features is not None and source.spark is None:
-        # Every release has read these, while Spark's reader missed the columns that a first file lacks.
-        scalars = [column.name for column in columns if is_number(column.type) or is_text(column.type)]
-        given = given._replace(earlier_features=[*given.earlier_features, *scalars])
     task = None
     if given.label_kind is None and given.unlabeled_task is None:
         task = _infer_task(source, sample, spec, given)
@@ -82,7 +78,7 @@ def _review_lists(
     The profiles are unchanged if the user's network or settings already determine how the lists are read.
     """
     is_declared = given.declares_array or (given.has_columns and len(columns) == 1)
-    if given.trusts_guesses or not given.reads_contents or is_declared or given.network not in (None, DEFAULT, "mlp"):
+    if given.earlier_features or not given.reads_contents or is_declared or given.network not in (None, DEFAULT, "mlp"):
         return list(columns)
 
     def read_column(name: str) -> list[pa.ChunkedArray]:
@@ -141,7 +137,7 @@ def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selecti
     dtype = get_logical_type(label.type)
     if is_list(dtype):
         return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
-    count = None if given.trusts_guesses else partial(source.count_rows, spec.label_columns)
+    count = None if given.earlier_features else partial(source.count_rows, spec.label_columns)
     # An earlier release may have read prices as classes.
     family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
     batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)

@@ -105,7 +105,7 @@ def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], give
         return None
     found = find_annotated_text(sample, label, names)
     if not found and (lists := decode_lists(sample, label, names, is_told)) is not None:
-        found = _find_tagged_lists(lists, label, names, given._replace(trusts_guesses=False, network=None), is_told)
+        found = _find_tagged_lists(lists, label, names, given._replace(network=None), is_told)
     return found or find_word_column(sample, label, names, given, is_told)
 
 
@@ -138,7 +138,7 @@ def _find_tagged_lists(
     if not (words or are_names or varies) or not repeat_items([row for row in tags if row]):
         return None
     # No other task takes integer lists that vary in length and repeat an item.
-    if given.trusts_guesses or (varies and not are_names) or given.network in SEQUENCE_NETWORKS:
+    if (varies and not are_names) or given.network in SEQUENCE_NETWORKS:
         return tagged
     items = [[row or () for row in lists[name].to_pylist()] for name in aligned if _holds_items(name, lists[name])]
     if are_names:

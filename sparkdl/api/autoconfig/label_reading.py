@@ -65,12 +65,12 @@ def add_detected_task(
 
     This gives an explicit spec with one feature the same task detection as `fit(data, label=...)`.
     """
-    given = Selection(spec.features, network=network).keep_to_version(spec)
+    given = Selection(spec.features, network=network)
     is_open = spec.task_name is None and not rules_out_classes(spec) and not is_foreign_loss(loss)
     # The outputs of the user's own network decide its task.
     if not (is_open and network and source.data is not None and request_tags(spec, given) and takes_classes(loss)):
         return spec
-    resumed = given.keep_to(read_resumed_settings(plan))
+    resumed = given.resume(read_resumed_settings(plan))
     sample = None if resumed.reads_label_lists else _read_texts_and_labels(source, spec, resumed)
     if sample is None:
         return spec

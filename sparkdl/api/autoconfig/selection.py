@@ -7,11 +7,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.config.settings import get_revision
+from sparkdl.config.settings import get_run_options
 from sparkdl.data.label_kinds.base import LabelKind
 from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
-from sparkdl.data.spec import SCALING, DataSpec
-from sparkdl.defaults.columns import may_read_contents, may_trust_guesses
+from sparkdl.data.spec import SCALING
 from sparkdl.nn.zoo.families import get_image_side
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, TASKS
@@ -28,19 +27,18 @@ class Selection(NamedTuple):
         features: The feature columns. By default, all usable columns.
         exclude: Columns to leave out.
         task: "classification", "regression" or the name of another task.
-        earlier_features: The columns that may be features, if the fit resumes the checkpoint of an earlier release.
+        earlier_features: The columns that may be features, if the fit takes them from its checkpoint.
         network: The name of the network, or OWN_NETWORK.
         shape: The value of `data.shape`.
         has_image_options: Whether `data.image` is set.
         has_columns: Whether `data.columns` is set.
         has_scaling: Whether a scaling key, such as `data.standardize`, is set.
         has_split: Whether a validation set or a validation split is given.
-        reads_contents: Whether inference may inspect the values in lists. Older runs used only the column types.
+        reads_contents: Whether inference may inspect the values in lists.
         modality: The input of a pretrained network: "text", "image" or "chat". Empty for other networks.
         tagged: The column whose words or steps the label tags, if any.
         reads_label_lists: Whether the meaning of list-valued labels is already determined by a PyTorch module, the
             loss, `data.tags` or a checkpoint.
-        trusts_guesses: Whether the checks for ambiguous columns in `look_alikes` are skipped, as in release 0.7.0.
         has_row_labels: Whether the user has named the task "classification", so that each label string is one class.
         resumed_features: The features of the checkpoint to resume, in their order.
         resumed_task: The task stored in the checkpoint to resume. If none is stored and the checkpoint has the default
@@ -65,7 +63,6 @@ class Selection(NamedTuple):
     modality: str = ""
     tagged: str | None = None
     reads_label_lists: bool = False
-    trusts_guesses: bool = False
     has_row_labels: bool = False
     resumed_features: Sequence[str] = ()
     resumed_task: str | None = None
@@ -85,28 +82,18 @@ class Selection(NamedTuple):
             reads_label_lists=self.reads_label_lists or bool(options.get("tags")),
         )
 
-    def keep_to(self, checkpoint: Mapping[str, Any]) -> Selection:
-        """Return a copy that follows the inference rules of the release that wrote a checkpoint.
-
-        `checkpoint` holds the settings stored in the checkpoint.
-        """
-        revision = get_revision(checkpoint)
-        features = checkpoint.get("data.features") if revision < 2 else None
+    def resume(self, checkpoint: Mapping[str, Any]) -> Selection:
+        """Return a copy that keeps the features and the task in `checkpoint`, the settings of a resumed fit."""
+        options = get_run_options(checkpoint)
+        features = None if options.guesses_features else checkpoint.get("data.features")
         has_classes = "loss" in checkpoint and checkpoint["loss"] is None
         return self._replace(
             earlier_features=features,
-            reads_contents=self.reads_contents and revision >= 3,
-            trusts_guesses=self.trusts_guesses or revision == 3,
+            reads_contents=self.reads_contents and options.reads_contents,
             reads_label_lists=self.reads_label_lists or bool(checkpoint and not checkpoint.get("data.task")),
             resumed_features=checkpoint.get("data.features") or (),
             resumed_task=checkpoint.get("data.task") or ("classification" if has_classes else None),
         )
-
-    def keep_to_version(self, spec: DataSpec) -> Selection:
-        """Return a copy that follows the inference rules of the defaults version in `spec.defaults_version`."""
-        reads_contents = self.reads_contents and may_read_contents(spec)
-        trusts_guesses = self.trusts_guesses or may_trust_guesses(spec)
-        return self._replace(reads_contents=reads_contents, trusts_guesses=trusts_guesses)
 
     @property
     def label_kind(self) -> LabelKind | None:

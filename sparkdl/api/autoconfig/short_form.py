@@ -60,7 +60,7 @@ INFERRED = SettingSource("inferred from the data", choose.__module__)
 MAX_MATRIX_WIDTH = 100  # a wider matrix more likely holds pixels or embeddings
 CREDITED = ("features", "label", "standardize", "mean", "std", "pad", "valid_fraction")
 WEIGHT_NAME = re.compile(r"(?i)imagenet\w*|default|pretrained")  # as Keras and torchvision take them
-ROLES = ("features", "label", "task", "weight", "valid_column", "text", "defaults_version")
+ROLES = ("features", "label", "task", "weight", "valid_column", "text")
 
 
 class Call(NamedTuple):
@@ -170,7 +170,7 @@ def _complete_arguments(
         options.setdefault("task", "classification")
     # A file of weights may come from a release that chose otherwise.
     given = Selection(exclude=excluded, has_split=has_validation_set, reads_contents=weights is None)
-    given = given.keep_to(read_settings())._replace(has_row_labels=has_row_labels)
+    given = given.resume(read_settings())._replace(has_row_labels=has_row_labels)
     return _infer_call(data, net, options, given, loss, implied)
 
 
@@ -258,7 +258,6 @@ def _infer_call(
         task = "classification"  # a loss overrules it, so that the labels need not be read
     features = draft.features if "features" in arguments else ()
     given = given.add_options(arguments)._replace(features=features, task=task, network=network)
-    given = given.keep_to_version(draft)
     may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
     if may_be_module or takes_values(resolve_component("loss", loss)):
         given = given._replace(reads_label_lists=True)

@@ -12,7 +12,6 @@ from sparkdl.api.training.columns import Column, has_positions, scales_arrays
 from sparkdl.data import PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.columns import may_follow_module
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.operators.program import Argument, iter_references
@@ -103,7 +102,7 @@ def _import_with_loss(
         assert imported.own_loss is not None
         return imported, wrap_own_loss(imported.own_loss, allows_classes=False)
     names = _find_label_arguments(module, spec, labels)
-    if names and is_fallback_loss(loss) and may_follow_module(spec) and labels[0].element != "string":
+    if names and is_fallback_loss(loss) and spec.reading.follows_modules and labels[0].element != "string":
         try:
             imported, own = _import_with_loss(module, spec, inputs, labels, None)
         except ValueError as error:

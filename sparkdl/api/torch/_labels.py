@@ -12,7 +12,6 @@ from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
 from sparkdl.data.io.normalize import normalize_string
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.columns import may_follow_module
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import takes_classes
 
@@ -27,7 +26,7 @@ def follow_label_names(
     For a multi-label target, `names` become the spec's tags. Otherwise they are returned as the classes. If the data
     has a label outside `names`, log a warning and return the unchanged spec and None.
     """
-    if spec.tags or not may_follow_module(spec):
+    if spec.tags or not spec.reading.follows_modules:
         return spec, None
     tagged = resolve_multilabel_target(data, spec, loss)[0]
     found = set(map(str, tagged.tags))

@@ -69,13 +69,13 @@ def import_network_and_loss(
     settings: FitSettings,
     classes: Sequence[Label] | None,
     *,
-    is_released: bool = False,
+    is_plain: bool = False,
     step_failure: Exception | None = None,
 ) -> Adapted:
     """Convert a PyTorch module to an operator graph, and a PyTorch loss or a loss function to a `Loss`.
 
-    `is_released` is true if the fit resumes a run of release 0.8.0 or earlier. A `LightningModule` is then imported as
-    a plain module, and the model's predictions depend only on the loss function, not on the labels or metrics.
+    With `is_plain`, which a resumed run may need, a `LightningModule` is imported as a
+    plain module, and the model's predictions depend only on the loss function, not on the labels or metrics.
     `step_failure` is the error from an earlier attempt to import the module's `training_step`. If it is given,
     `training_step` is not used.
 
@@ -91,10 +91,10 @@ def import_network_and_loss(
     if module is None:
         _reject_module_options(spec, graph)
         settings = replace(settings, loss=resolve_mask_loss(spec, settings.loss))
-    if is_lightning_module(module) and not is_released:
+    if is_lightning_module(module) and not is_plain:
         return _adapt_to_lightning(data, Adapted(spec, settings, classes), module, step_failure)
     if module is not None or graph is not None:
-        return _adapt_to_graph(data, Adapted(spec, settings, classes), module, graph, keeps_task=not is_released)
+        return _adapt_to_graph(data, Adapted(spec, settings, classes), module, graph, keeps_task=not is_plain)
     if is_foreign_loss(settings.loss):
         labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})
         loss = convert_loss(settings.loss, spec, labels, classes)

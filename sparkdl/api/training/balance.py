@@ -1,25 +1,27 @@
 """Deciding whether a fit balances each minibatch among the workers by token count.
 
-A fit is not balanced if it has batch normalization, a fine-tuned image encoder or a teacher for distillation, or if its
-defaults are older than version 10.
+A fit is not balanced if it has batch normalization, a fine-tuned image encoder or a teacher for distillation.
 """
 
 from __future__ import annotations
 
 from sparkdl.data.vision.augmenter import find_tuned_images
-from sparkdl.defaults.balance import BALANCE
 from sparkdl.nn import BatchNorm
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits, is_built_in
 from sparkdl.train import FitSpec
 
+MIN_ROWS = 1000  # of training
+MIN_BATCH = 64
+
 
 def has_large_batches(fit_spec: FitSpec) -> bool:
     """Return whether the training set and the global batch are large enough to balance tokens among workers."""
-    rules = BALANCE.select(fit_spec.info.spec)
     update_rows = fit_spec.training.batch_size * fit_spec.training.accumulate
-    return fit_spec.info.train_rows >= rules.least_rows and update_rows >= rules.least_batch
+    return (
+        fit_spec.info.spec.reading.balances_tokens and fit_spec.info.train_rows >= MIN_ROWS and update_rows >= MIN_BATCH
+    )
 
 
 def can_balance(fit_spec: FitSpec, strategy: Strategy | None) -> bool:

@@ -47,14 +47,15 @@ from sparkdl.data.stats.time_split import (
 )
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
-from sparkdl.defaults import holdout, networks, sources, version_choice
+from sparkdl.defaults import holdout, networks, sources
 from sparkdl.defaults.columns import Inference, limit_inference
 from sparkdl.defaults.constraints import name_length_setting
+from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.resuming import describe_given
 from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
-from sparkdl.strategies import Auto
+from sparkdl.storage.upgrade import warn_of_defaults_version
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
 
@@ -85,7 +86,9 @@ class Dataset:
 
     def complete_request(self, request: FitRequest) -> FitRequest:
         """Return the request with the loss and the decisions that reading the rows has added."""
-        settings = replace(request.settings, loss=self.loss)
+        kept = dict((self.start.stored_values or {}).get("training", {}))  # which a checkpoint's tensors depend on
+        training = replace(request.settings.training, recipe=kept.pop("recipe", request.settings.training.recipe))
+        settings = replace(request.settings, loss=self.loss, training=apply_defaults(training, **kept))
         return replace(request, settings=settings, decisions=[*request.decisions, *self.decisions])
 
     def count_bytes(self) -> int:
@@ -97,6 +100,7 @@ class Dataset:
 def read_data(request: FitRequest) -> Iterator[Dataset]:
     """Lock the checkpoint folder and write the rows to shards, for the duration of a `with` block."""
     with warn_once(), ExitStack() as stack:
+        warn_of_defaults_version(request.spec.defaults_version)
         request = adapt_to_columns(request)
         prepared = prepare_spec(request)
         backend = create_backend(request.data, request.workers, request.backend)
@@ -109,10 +113,10 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             given = _describe_given(request)
             weights = request.weights
             start = find_starting_point(request.checkpoints, weights, hyperparameters, epochs, backend, given=given)
-            versioned = apply_version(prepared, request, start)
-            decisions = explain_preparation(request, prepared, start)
+            decisions = explain_preparation(request, prepared)
+            prepared = inherit_reading(prepared, request, start)
             inference = choose_inference(request)
-            source, spec = open_examples(request, versioned, start, inference, stack, decisions)
+            source, spec = open_examples(request, prepared, start, inference, stack, decisions)
             if _may_hold_out(request, spec, start):
                 spec = networks.fill_validation(spec, source.count_rows)
                 decisions.append(Decision(networks.SOURCE, {"data": spec}))
@@ -158,15 +162,16 @@ def _choose_wait_s(request: FitRequest) -> float:
 def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:
     """Return the number of epochs, or None if the recipe derives that number from the size of the data."""
     settings = request.settings
-    spec = apply_version(prepared, request, StartingPoint({}))
-    takes_rules = settings._takes_network_rules(request.recipe, spec, request.weights is not None)
-    is_open = takes_rules and name_length_setting(settings.training) != "training.epochs"
+    takes_rules = settings._takes_network_rules(request.recipe, prepared, request.weights is not None)
+    is_open = (
+        takes_rules and request.suits_large_batches and name_length_setting(settings.training) != "training.epochs"
+    )
     return None if is_open or request.recipe.chooses_epochs else settings.training.epochs
 
 
 def _may_hold_out(request: FitRequest, spec: DataSpec, start: StartingPoint) -> bool:
     """Return whether the recipe of deep networks chooses the validation rows."""
-    if spec.valid_time:
+    if spec.valid_time or not request.suits_large_batches:
         return False
     if request.valid is not None or request.encoding is not None or (start.stored_values is not None and start.same):
         return False
@@ -190,29 +195,21 @@ def prepare_spec(request: FitRequest) -> DataSpec:
     return request.recipe.prepare_spec(spec, request.settings.resolved_components, request.valid is not None)
 
 
-def apply_version(spec: DataSpec, request: FitRequest, start: StartingPoint) -> DataSpec:
-    """Return `spec` with the version of the defaults that the fit follows."""
+def inherit_reading(spec: DataSpec, request: FitRequest, start: StartingPoint) -> DataSpec:
+    """Return `spec` with the reading options of the model or the run that the fit continues, if any."""
+    if start.reading is not None:
+        return replace(spec, _reading=start.reading)
     stored = start.known or request.encoding
-    is_resumed = start.checkpoint is not None
-    if stored is None and start.is_from_scratch and not get_traits(request.strategy).is_full_batch:
-        # A custom strategy is tested against a built-in one, so a named network must train alike under both.
-        requested = version_choice.apply_version(spec, request.spec, Auto())
-        if request.recipe.follows_network_rules(request.settings.training, requested, is_warm_start=False):
-            return requested
-    stored_spec = stored.spec if stored else None
-    return version_choice.apply_version(spec, request.spec, request.strategy, stored_spec, is_resumed)
+    return spec.with_reading_of(stored.spec if stored else request.spec)
 
 
-def explain_preparation(request: FitRequest, prepared: DataSpec, start: StartingPoint) -> list[Decision]:
+def explain_preparation(request: FitRequest, prepared: DataSpec) -> list[Decision]:
     """Return the decisions on the `DataSpec` that precede reading the rows."""
-    is_stored = start.known is not None or request.encoding is not None
     task_source = sources.SettingSource("the task", type(choose_task(prepared, None)).__module__)
-    version_source = STORED_MODEL if is_stored else version_choice.SOURCE
     return [
         Decision(INFERRED, {"data": request.spec}),
         Decision(task_source, {"loss": request.settings.loss}),
         Decision(request.recipe.name_rule(prepared), {"data": prepared}),
-        Decision(version_source, {"data": apply_version(prepared, request, start)}),
     ]
 
 
@@ -254,12 +251,12 @@ def open_examples(
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
     encoding = request.encoding and set_encoder_precision(request.encoding, precision)
-    task = choose_task(prepared, None).with_revision(start.revision)
+    task = start.adapt_task(choose_task(prepared, None))
     rows = stack.enter_context(task.hold_rows(task.open_frame(request.data.data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
     loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
-    spec = loaded.with_version_of(prepared)
+    spec = loaded.with_reading_of(prepared)
     fitted = choose_task(spec, None)
     labels = encoding.labels if encoding else start.merge_class_labels(request.classes)
     source = select_splits(
@@ -279,7 +276,7 @@ def open_examples(
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)
     decisions += [
-        Decision(INFERRED, {"data": described.with_version_of(prepared)}),
+        Decision(INFERRED, {"data": described.with_reading_of(prepared)}),
         Decision(INFERRED if start.known is None else STORED_MODEL, {"data": spec}),
         Decision(INFERRED, {"data": replace(inferred, valid_fraction=spec.valid_fraction)}),
         Decision(choose_input_recipe(inferred).name_rule(inferred), {"data": inferred}),

@@ -40,7 +40,6 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.optim.blocks import iter_block_slices
@@ -202,8 +201,7 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     )
     start.release_tensors()
     run.settings = start.settings | flatten_settings(training=fit_spec.training)  # with the planned values
-    final = flatten_settings(data=fit_spec.info.spec)
-    run.settings |= {key: final[key] for key in ("data.valid_fraction", VERSION_KEY)}
+    run.settings["data.valid_fraction"] = float(fit_spec.info.spec.valid_fraction)
     del run.settings["model.weights"]
     # The settings keep the planned bound, so that a fit on other hosts can resume this one.
     training = replace(fit_spec.training, microbatch_size=microbatch_size)

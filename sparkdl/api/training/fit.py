@@ -43,7 +43,7 @@ from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.source.array_pairs import accept_separate_labels
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.version_choice import warn_of_lost_omissions
+from sparkdl.defaults.omissions import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer

@@ -14,9 +14,9 @@ from sparkdl.data import DataInfo
 from sparkdl.defaults import constraints as limits
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
+from sparkdl.defaults.local_steps import LocalStepPolicy
 from sparkdl.defaults.resuming import RuleValues
 from sparkdl.defaults.sources import CHECKPOINT, Decision
-from sparkdl.defaults.version_choice import explain_limited_version
 from sparkdl.strategies import Strategy
 from sparkdl.train import TimeBudget
 
@@ -28,13 +28,12 @@ class Departure(NamedTuple):
     message: str
 
 
-def find_constraints(request: FitRequest, info: DataInfo, strategy: Strategy) -> Constraints:
-    """Find what the request and the strategy leave to the recipe."""
+def find_constraints(request: FitRequest, start: StartingPoint, strategy: Strategy) -> Constraints:
+    """Find what the request, the checkpoint and the strategy leave to the recipe."""
     settings = request.settings
     constraints = limits.find_constraints(
         settings._user_specified_components,
         request.spec,
-        info.spec,
         strategy,
         small_batch_setting=settings._small_batch_setting,
         has_validation_set=request.valid is not None,
@@ -43,6 +42,8 @@ def find_constraints(request: FitRequest, info: DataInfo, strategy: Strategy) ->
         overrides_optimizer=isinstance(settings.optimizer, Mapping),
         separates_networks=request.separates_networks,
         has_size_limit=request.has_size_limit,
+        suits_large_batches=request.suits_large_batches
+        and (start.stored_values or {}).get("suits_large_batches", True),
     )
 
 
@@ -55,13 +56,15 @@ def choose_hyperparameters(
     name = type(strategy).__name__
     departures = [Departure(logging.INFO, note) for note in choice.notes]
     departures += [Departure(logging.WARNING, warning) for warning in choice.warnings]
-    is_new = start.is_from_scratch and request.encoding is None
-    if constraints.keeps_recipe and constraints.given.optimizer is None:
-        if reason := limits.explain_conflict_with_muon(strategy, choice.fit_spec):
-            choice = _apply_recipe(recipe, request, info, start, constraints._replace(allows_muon=False))
-            departures.append(Departure(logging.WARNING, f"{name} trains with Adam and small batches: {reason}."))
-    elif is_new and (message := explain_limited_version(request.spec, info.spec, strategy)):
-        departures.append(Departure(logging.INFO, message))
+    if not constraints.suits_large_batches:
+        choice = choice._replace(fit_spec=replace(choice.fit_spec, _local_steps=LocalStepPolicy()))
+        if start.is_from_scratch and request.encoding is None:
+            departures.append(Departure(logging.INFO, f"{name} trains without large batches, Muon and bagging."))
+    elif constraints.given.optimizer is None and (
+        reason := limits.explain_conflict_with_muon(strategy, choice.fit_spec)
+    ):
+        choice = _apply_recipe(recipe, request, info, start, constraints._replace(allows_muon=False))
+        departures.append(Departure(logging.WARNING, f"{name} trains with Adam and small batches: {reason}."))
     wants_best = request.settings.training.effort == "best" and request.separates_networks and start.weights is None
     if wants_best and not choice.finisher.selects:
         message = (
@@ -91,11 +94,11 @@ def _apply_recipe(
     obstacle = _name_need_for_many_updates(request)
 
     def follow(recipe: Recipe) -> Choice:
-        grows = constraints.allows_muon
+        grows = constraints.allows_muon and constraints.suits_large_batches
         return settings._follow_recipe(recipe, info, origin, grows_batches=grows, few_updates=obstacle is None)
 
     choice = recipe.choose(info, origin, constraints, follow)
-    if not constraints.keeps_recipe or start.checkpoint is not None:
+    if not constraints.suits_large_batches or start.checkpoint is not None:
         return choice._replace(notes=())
     setting = settings._small_batch_setting
     if setting and recipe.follows_network_rules(settings.training, info.spec, origin.is_warm_start):

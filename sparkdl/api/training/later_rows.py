@@ -17,12 +17,12 @@ from sparkdl.api.training.target_statistics import count_unfilled_inputs
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
-from sparkdl.defaults.columns import may_mark_later_rows
 from sparkdl.tasks.registry import get_task
 
 NO_EVENT = re.compile(r"birth|expir|deadline|(?<![a-z])(dob|born|due|until)(?![a-z])", re.IGNORECASE)
 MIN_KNOWN = 0.5  # of the rows
 SAMPLE_ROWS = 500
+MIN_ROWS = 400  # of training, to learn a second way of predicting
 
 
 def mark_later_rows(shards: Shards, backend: Backend, start: StartingPoint, is_default_model: bool) -> None:
@@ -32,7 +32,7 @@ def mark_later_rows(shards: Shards, backend: Backend, start: StartingPoint, is_d
     if not is_default_model or not isinstance(encoder, TableEncoder):
         return
     task = get_task(info)
-    has_input = may_mark_later_rows(info) if start.is_from_scratch else count_unfilled_inputs(info, start) == 1
+    has_input = info.train_rows >= MIN_ROWS if start.is_from_scratch else count_unfilled_inputs(info, start) == 1
     if not has_input or info.max_batch_rows is not None or not task.needs_label:
         return
     if task.build_network(info) is None and (chosen := _choose_time(encoder, shards, backend)) is not None:

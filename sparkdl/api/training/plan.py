@@ -228,9 +228,8 @@ def plan_for_data(
     """Choose the hyperparameters for the data that `info` describes, and then the worker count."""
     start = start or StartingPoint({})
     settings = request.settings
-    constraints = find_constraints(request, info, cluster.strategy)
+    constraints = find_constraints(request, start, cluster.strategy)
     choice, rule_values, departures = choose_hyperparameters(request, info, cluster.strategy, start, constraints)
-    cluster = replace(cluster, synchronizes_batch_norm=constraints.synchronizes_batch_norm)
     workload = measure_workload(choice.fit_spec, request.freeze, shard_bytes, strategy=cluster.strategy)
     wanted = choose_workers(cluster, choice.fit_spec, workload)
     synchronous = choice.fit_spec

@@ -15,7 +15,6 @@ from sparkdl.api.training.settings import FitSettings
 from sparkdl.codec.location import resolve_path
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.repeating import record_arguments
-from sparkdl.defaults.version_choice import pin_version
 from sparkdl.nn.imported import get_import_record
 from sparkdl.strategies import Auto
 
@@ -42,7 +41,7 @@ def record_call(
         "loss": None if request.module and request.module.own_loss is not None else settings.loss,
         # A PyTorch scheduler needs the optimizer object that it was created for.
         "optimizer": UNRECORDED if isinstance(settings.schedule, PendingSchedule) else settings.optimizer,
-        "spec": pin_version(spec, info.spec, request.strategy),
+        "spec": spec,
         "valid": None if request.valid is None else UNRECORDED,  # rows are never recorded, not even by their path
         "classes": request.classes,
         "strategy": None if request.strategy == Auto() else request.strategy,

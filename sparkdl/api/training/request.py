@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Label
 from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_label
-from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
+from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.lightning import CONFIGURED, follow_lightning
@@ -31,21 +31,20 @@ from sparkdl.api.training.settings import FitSettings, resolve_component, resolv
 from sparkdl.backends import Backend
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.load import convert_argument_to_config
-from sparkdl.config.settings import get_revision
+from sparkdl.config.settings import get_run_options
 from sparkdl.data import DataInfo
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.defaults.columns import ignore_module
-from sparkdl.defaults.negatives import NEGATIVES, can_share_negatives
+from sparkdl.defaults.negatives import can_share_negatives
 from sparkdl.defaults.sources import USER, Decision, SettingSource
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module
 from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
-from sparkdl.strategies.traits import get_traits
+from sparkdl.strategies.traits import get_traits, is_built_in
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import choose_task, describe_histories, lacks_label, match_task_and_network
 from sparkdl.train import Metric
@@ -86,6 +85,17 @@ class FitRequest:
     has_size_limit: bool = field(default=False, kw_only=True)
     hints: ColumnHints = field(default=NO_HINTS, kw_only=True, repr=False)
     decisions: Sequence[Decision] = field(default=(), kw_only=True, repr=False)
+
+    @property
+    def suits_large_batches(self) -> bool:
+        """Whether the strategy allows large batches, Muon and bagging, which full-batch and custom ones may not."""
+        traits = get_traits(self.strategy)
+        if traits.suits_large_batches or (is_built_in(self.strategy) and not traits.is_full_batch):
+            return True
+        training = self.settings.training
+        # A custom strategy is tested against a built-in one, so a named network must train alike under both.
+        is_followed = self.recipe.follows_network_rules(training, self.spec, self.weights is not None)
+        return is_followed and (not traits.is_full_batch or bool(training.recipe))
 
 
 def resolve_arguments(
@@ -149,13 +159,14 @@ def resolve_arguments(
     _check_effort(settings, chosen)
     if data_spec.valid_time is not None:
         _check_refit(data_spec, settings)
-    # A run that a release began keeps its sorted tags and its inferred loss, whatever a module offers.
-    revision = get_revision(read_resumed_settings(plan) if name_network(settings.net) is None else None)
-    if revision < 5 and importer is import_network_and_loss:
-        importer = partial(importer, is_released=True)
+    # A resumed run may keep its sorted tags and its inferred loss, whatever a module offers.
+    run = get_run_options(read_resumed_settings(plan) if name_network(settings.net) is None else None)
+    if not run.imports_training_step and importer is import_network_and_loss:
+        importer = partial(importer, is_plain=True)
     rows = None if data.data is None else data  # the planner may have none
-    adapted = importer(rows, ignore_module(data_spec) if revision < 3 else data_spec, settings, classes)
-    data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_version_of(data_spec))
+    plain = replace(data_spec, _reading=data_spec.reading._replace(follows_modules=False))
+    adapted = importer(rows, data_spec if run.reads_contents else plain, settings, classes)
+    data_spec, settings, classes, module = adapted._replace(spec=adapted.spec.with_reading_of(data_spec))
     settings, frozen = follow_lightning(module, settings, chosen)
     patterns += frozen
     if module is not None and module.unused is not None:
@@ -165,7 +176,7 @@ def resolve_arguments(
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
         # A custom network may have batch statistics, and `scale_lr` would follow the workers instead of the groups.
         is_free = preset is not None and not settings.scale_lr and can_share_negatives(loss, settings.training, chosen)
-        if is_free and _prefers_shared_negatives(data_spec, plan, weights):
+        if is_free and _prefers_shared_negatives(data_spec, plan):
             loss = replace(cast(InBatchContrastive, loss), group_size=None)
             settings = replace(settings, loss=loss)
         settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
@@ -189,16 +200,14 @@ def resolve_arguments(
     )
 
 
-def _prefers_shared_negatives(spec: DataSpec, plan: CheckpointPlan | None, weights: object) -> bool:
+def _prefers_shared_negatives(spec: DataSpec, plan: CheckpointPlan | None) -> bool:
     """Return whether a contrastive loss should take its in-batch negatives from the global batch of all workers.
 
-    A resumed fit follows its checkpoint. Any other fit follows its defaults version.
+    A resumed fit follows its checkpoint.
     """
     if not select_pretrained(spec.columns):  # a custom task has built the network
         return False
-    if resumed := read_resumed_settings(plan):
-        return resumed.get("loss.group_size") is None
-    return NEGATIVES.select_requested(read_stored_spec(weights) or spec).are_shared
+    return read_resumed_settings(plan).get("loss.group_size") is None
 
 
 def _identify_network(settings: FitSettings, weights: Any) -> FitSettings:

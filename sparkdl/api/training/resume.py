@@ -24,12 +24,12 @@ from sparkdl.api.training.recipes.base import Origin
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.backends import Backend
 from sparkdl.config.settings import (
-    NEWEST_REVISION,
-    REVISION,
+    RUN,
+    RunOptions,
     Settings,
     describe_hyperparameter_changes,
     flatten_settings,
-    get_revision,
+    get_run_options,
 )
 from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind
@@ -38,8 +38,9 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import SCALING, DataSpec
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.text.encoders import restore_encoders
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.defaults.resuming import build_record, find_stored_values
-from sparkdl.defaults.version_choice import inherit_preprocessing_defaults
 from sparkdl.errors import ConfigError, reraise_as
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Layout, OperatorGraph
@@ -132,7 +133,8 @@ class StartingPoint:
         checkpoint: Checkpoint to resume. It takes precedence over `weights`.
         same: Whether the checkpoint must have the same hyperparameters and data.
         known: Description of the original training data, whose classes and scaling are kept.
-        revision: The version of the conversion from rows to examples, which a resumed fit or search keeps.
+        options: How rows become examples, which a resumed fit or search keeps.
+        reading: The reading options of a resumed run that stores no description of its data.
         given: The user's settings without any default, for the checkpoints.
         stored_values: What the rules chose for the checkpoint's run, if the user's settings are the same.
     """
@@ -143,7 +145,8 @@ class StartingPoint:
     checkpoint: Checkpoint | None = None
     same: bool = True
     known: DataInfo | None = None
-    revision: int = field(default=NEWEST_REVISION, kw_only=True)
+    options: RunOptions = field(default=RunOptions(), kw_only=True)
+    reading: ReadingOptions | None = field(default=None, kw_only=True)
     given: Mapping[str, Any] | None = field(default=None, kw_only=True)
     stored_values: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
@@ -193,10 +196,14 @@ class StartingPoint:
             return None
         return get_task(parse_data_info(self.weights.data, self.weights.path)).with_arrays(self.weights.encoders or {})
 
+    def adapt_task(self, task: Task) -> Task:
+        """Return the task that converts rows to examples as the run does."""
+        return task if self.options.learns_full_state else task.with_basic_state()
+
     def match_task_state(self, spec: DataSpec) -> DataSpec:
         """Return the spec with the task's state as in the resumed run. Raise ConfigError if the rows differ."""
         if isinstance(spec.task, Task):
-            spec = replace(spec, task=spec.task.with_revision(self.revision))
+            spec = replace(spec, task=self.adapt_task(spec.task))
         saved = None if self.checkpoint is None or self.known is None else self.known.spec.task_state
         if saved is None:
             return spec
@@ -217,7 +224,7 @@ class StartingPoint:
 
     def apply_saved_scaling(self, spec: DataSpec) -> DataSpec:
         """Return the data spec with the saved model's feature and target scaling. Conflicts raise ConfigError."""
-        if self.checkpoint is not None and self.checkpoint.is_legacy:  # its network predicts unscaled targets
+        if self.checkpoint is not None and self.checkpoint.is_undescribed:  # its network predicts unscaled targets
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
             return spec
@@ -235,7 +242,9 @@ class StartingPoint:
                 )
         targets = get_target_scaling(self.known, self.saved_network_config or {})
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **targets)
-        kept = inherit_preprocessing_defaults(kept, self.known.spec)
+        inherited = "min_category_count", "category_dropout", "statistics_budget_mb"
+        kept = apply_defaults(kept, **{name: getattr(self.known.spec, name) for name in inherited})
+        kept = kept.with_reading_of(self.known.spec)
         known = self.known.preprocess
         if not isinstance(known, TableEncoder):
             return kept
@@ -322,7 +331,7 @@ class StartingPoint:
         if self.plan is None:
             return fit_spec, run, None
         about = {
-            "settings": self.settings | {REVISION: self.revision},
+            "settings": self.settings | {RUN: self.options._asdict()},
             "net": net,
             "batches": batches,
             "data": info.to_json(),
@@ -330,6 +339,8 @@ class StartingPoint:
             **({"bags": networks} if networks > 1 else {}),
             **input_metadata,
         }
+        if self.checkpoint is not None and self.same and (digested := self.checkpoint.get_run_metadata("bag_settings")):
+            about["bag_settings"] = digested
         if self.given is not None and values is not None:
             about["resolved"] = build_record(self.given, values)
         if fit_spec.model.net.is_imported:
@@ -452,18 +463,27 @@ def find_starting_point(
     known = None if source is None or not data else parse_data_info(data, source.path)
     stored = None if checkpoint is None else checkpoint.get_run_metadata("settings")
     values = None if checkpoint is None else _find_resumed_values(checkpoint, given)
-    if values is not None and stored is not None:  # today's defaults in `settings` may differ from the checkpoint's
+    # Today's defaults in `settings` may differ from the checkpoint's.
+    if checkpoint and values is not None and stored and checkpoint.get_run_metadata("resolved")["given"]:
         own = {key: value for key, value in settings.items() if key.startswith(("strategy.", "model."))}
         settings = {key: value for key, value in stored.items() if not key.startswith("strategy.")} | own
         epochs = values.get("training.epochs", epochs)
-    revision = get_revision(stored)
     start = StartingPoint(
-        settings, plan, saved, checkpoint, same, known, revision=revision, given=given, stored_values=values
+        settings,
+        plan,
+        saved,
+        checkpoint,
+        same,
+        known,
+        options=get_run_options(stored),
+        given=given,
+        stored_values=values,
     )
     if checkpoint is not None:
         changes = describe_hyperparameter_changes(stored, settings)
         start.check_checkpoint_compatibility([*changes, *_describe_epoch_count_conflict(checkpoint, epochs)])
-        if checkpoint.is_legacy:
+        if checkpoint.is_undescribed:
+            start = replace(start, reading=ReadingOptions(**checkpoint.get_run_metadata("reading")))
             log.warning(
                 "%s was written by an early release that recorded neither data nor hyperparameters; assuming that "
                 "both are unchanged, and resuming without target standardization",
@@ -555,7 +575,7 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, fit_spec: FitSpec, run: Tra
         len(run.history) and fit_spec.schedule.monitored_metric is None
     ):  # version 0.1.0 recorded only each epoch's rate
         record = run.history[-1]
-        step = record["step"] - (0 if checkpoint.is_legacy else 1)
+        step = record["step"] - (0 if checkpoint.is_undescribed else 1)
         old_rate = record["lr"]
     else:
         return

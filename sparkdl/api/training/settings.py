@@ -165,7 +165,7 @@ class FitSettings:
         """Build the model, and fill in the hyperparameters for one worker."""
         given = self._user_specified_components
         filled = recipe.fill_defaults(info, given, origin)
-        chosen = self._apply_defaults(plain.fill_plain_defaults(filled, info.spec))
+        chosen = self._apply_defaults(plain.fill_plain_defaults(filled))
         # With the user's overrides applied, those keys keep the user as their source.
         by_recipe = {name: getattr(chosen, name) for name, value in filled._asdict().items() if value is not None}
         of_recipe = Decision(recipe.name_rule(info.spec), by_recipe | {"training": filled.training})
@@ -176,7 +176,7 @@ class FitSettings:
         model, metric_set, info = build_model(recipe.build_network(info, origin), chosen.loss, metrics, info)
         if grows_batches and self._takes_network_rules(recipe, info.spec, origin.is_warm_start):
             tuned = networks.fill_components(given._replace(loss=chosen.loss), info, model, origin.is_warm_start)
-            chosen = self._apply_defaults(plain.fill_plain_defaults(tuned, info.spec))
+            chosen = self._apply_defaults(plain.fill_plain_defaults(tuned))
             decisions[1] = Decision(plain.SOURCE, {"loss": chosen.loss})
             decisions.append(Decision(networks.SOURCE, chosen._asdict()))
         elif grows_batches and recipe.supports("large batches") and self._small_batch_setting is None:
@@ -198,7 +198,7 @@ class FitSettings:
             metric_set,
             schedule,
             has_default_optimizer=is_default,
-            _local_steps=choose_policy(info.spec, fixes_batches=is_fixed, is_warm_start=origin.is_warm_start),
+            _local_steps=choose_policy(fixes_batches=is_fixed, is_warm_start=origin.is_warm_start),
         )
         choice = Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
         if grows_batches and few_updates and self._small_batch_setting is None:

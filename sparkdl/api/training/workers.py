@@ -46,7 +46,6 @@ class Cluster:
         most: The requested worker count, or else the number of usable slots.
         is_explicit: Whether the user set the worker count.
         scales_lr: Whether the learning rate is multiplied by the worker count, which the planner must then not choose.
-        synchronizes_batch_norm: Whether `Auto` shares the statistics of batch normalization among any workers.
         hosts: The number of hosts that have task slots, or 0 if that is unknown.
     """
 
@@ -57,7 +56,6 @@ class Cluster:
     most: int
     is_explicit: bool
     scales_lr: bool = False
-    synchronizes_batch_norm: bool = True
     hosts: int = 0
 
     @property
@@ -249,8 +247,7 @@ def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, fit_spec: FitSpec
     if cluster.is_fixed and not cluster.is_automatic and UNUSABLE_ROWS < rows < MIN_BATCH_NORM_ROWS:
         _warn_of_few_rows("training.workers", rows)  # explicit settings win while the statistics are merely noisy
         return choice
-    matches_one_worker = cluster.is_automatic and cluster.synchronizes_batch_norm
-    if _can_synchronize(cluster, fit_spec) and (matches_one_worker or readers > most_readers):
+    if _can_synchronize(cluster, fit_spec) and (cluster.is_automatic or readers > most_readers):
         synchronize = get_traits(strategy).synchronize_batch_norm
         reason = f"{choice.reason}; batch normalization is synchronized"
         return WorkerChoice(synchronize() if synchronize else AllReduce(sync_batch_norm=True), choice.workers, reason)

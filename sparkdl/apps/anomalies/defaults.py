@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.omissions import apply_default, apply_defaults
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks.network_task import Defaults
 from sparkdl.train.config import Training
@@ -20,22 +17,7 @@ MIN_EPOCHS, MAX_EPOCHS = 2, 300
 MIN_BATCH, MAX_BATCH = 256, 4096
 STEPS_PER_EPOCH = 1000  # beyond which the batch size grows
 MIN_CATEGORY_COUNT = 3  # in columns with many values, so that ids are not memorized
-
-
-class Denoising(NamedTuple):
-    """The learning rate, and whether a detector's score suits uncleaned data."""
-
-    lr: float = 4e-3
-    detects: bool = False
-
-
-# With a strategy that keeps small batches, a new model follows version 3, which therefore has the newer score.
-DENOISING = VersionTable(Denoising(), {3: {"detects": True}, 4: {"detects": False}, 5: {"detects": True}})
-
-
-def scores_uncleaned_data(info: DataInfo) -> bool:
-    """Return whether a new detector gets the score for uncleaned data."""
-    return DENOISING.select(info.spec).detects
+LR = 4e-3
 
 
 def fill_preprocessing(spec: DataSpec, has_validation_set: bool, valid_fraction: float) -> DataSpec:
@@ -47,7 +29,6 @@ def fill_preprocessing(spec: DataSpec, has_validation_set: bool, valid_fraction:
 def choose_defaults(info: DataInfo, is_warm_start: bool, given: Training) -> Defaults:
     """Return the hyperparameters, which spend a fixed number of updates on all but large tables."""
     rows = info.train_rows
-    lr = DENOISING.select(info.spec).lr
     batch_size = min(max(1 << (rows // STEPS_PER_EPOCH).bit_length(), MIN_BATCH), MAX_BATCH)
     batch_size = apply_default(given.batch_size, batch_size)
     steps = given.steps_per_epoch or max(1, round(rows / batch_size / given.accumulate))
@@ -55,5 +36,5 @@ def choose_defaults(info: DataInfo, is_warm_start: bool, given: Training) -> Def
     # A last minibatch of a few rows would be mostly noise.
     has_small_rest = given.accumulate == 1 and steps * batch_size < rows
     training = Training(epochs=epochs, batch_size=batch_size, steps_per_epoch=steps if has_small_rest else None)
-    optimizer = AdamW(lr / 2 if is_warm_start else lr, weight_decay=0.01)
+    optimizer = AdamW(LR / 2 if is_warm_start else LR, weight_decay=0.01)
     return Defaults(optimizer, WarmUp(epochs=0.05 * epochs, then=Cosine()), training)

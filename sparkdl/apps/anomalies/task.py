@@ -251,8 +251,7 @@ class Anomaly(DenoisingTask):
     def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: nn.Loss | None) -> tuple[nn.Layer, nn.Loss]:
         parsed = self._parse_options(options)
         net = self._build_denoiser(data, parsed, 0)
-        is_current = defaults.scores_uncleaned_data(data)
-        return self._complete_model(net, is_current and bool(net.positions), parsed.contamination)
+        return self._complete_model(net, bool(net.positions), parsed.contamination)
 
     def match_saved_model(self, net: nn.Layer, loss: nn.Loss, saved: Mapping[str, Any]) -> tuple[nn.Layer, nn.Loss]:
         assert isinstance(net, Denoiser)

@@ -161,9 +161,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         log.info("%(series)d series, season %(season)d, window %(window)d, frequency " + str(frequency), task.state)
         return task
 
-    def with_revision(self, revision: int) -> Self:
-        if revision > 1:
-            return self
+    def with_basic_state(self) -> Self:
         return type(self)(self.source, self.state | {"normalizes_keys": False, "expects_walks": False})
 
     def describe_examples(self) -> DataSpec:

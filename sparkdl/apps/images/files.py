@@ -26,7 +26,6 @@ from sparkdl.data.vision.masks import decode_mask, have_conflicts
 from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
 from sparkdl.data.vision.views import ANY_RANGE
-from sparkdl.defaults.reading import READING
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
@@ -58,7 +57,7 @@ def describe_images(
     if not is_declared and ((max_side is None and may_be_categories) or (spec.shape and len(spec.shape) != 3)):
         return spec
     is_settled = is_declared and (max_side is None or spec.shape is not None)
-    compares = READING.select_requested(spec).preserves_images and not is_spark
+    compares = spec.reading.preserves_images and not is_spark
     is_local = source.spark is None
     if is_settled and not (compares and is_local):  # which spares a Spark job; reading the rows warns instead
         return spec

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from sparkdl.data import DataInfo
 from sparkdl.defaults.omissions import apply_default
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn.layers.next_item import ITEM_TABLE
 from sparkdl.optim import AdamW, ConstantRate
 from sparkdl.tasks.network_task import Defaults
@@ -28,16 +27,8 @@ MAX_TUNED_EVENTS = 24_000  # per batch. The rate and the number of epochs do not
 PATIENCE_STEPS = 400
 MAX_PATIENCE = 12
 STEP_BUDGET = 20_000
-
-
-class Recommending(NamedTuple):
-    """The learning rate for a batch of BATCH_EVENTS, and the most events in a batch."""
-
-    lr: float = 0.003
-    max_batch_events: int = MAX_TUNED_EVENTS
-
-
-RECOMMENDING = VersionTable(Recommending(), {4: {"max_batch_events": 500_000}})
+LR = 0.003  # for a batch of BATCH_EVENTS
+MAX_BATCH_EVENTS = 500_000
 
 
 def choose_defaults(state: Mapping[str, Any], info: DataInfo, given: Training | None) -> Defaults:
@@ -51,8 +42,7 @@ def choose_defaults(state: Mapping[str, Any], info: DataInfo, given: Training | 
     is_grouped = state.get("groups_negatives", False)
     wanted_events = min(max(BATCH_EVENTS, events / MAX_STEPS), events / MIN_STEPS)
     tuned_events = min(wanted_events, MAX_TUNED_EVENTS)
-    lr, max_batch_events = RECOMMENDING.select(info.spec)
-    batch_events = min(wanted_events, max_batch_events) if is_grouped else tuned_events
+    batch_events = min(wanted_events, MAX_BATCH_EVENTS) if is_grouped else tuned_events
     batch_size = math.ceil(batch_events * state["rows"] / events)
     steps = math.ceil(info.train_rows / batch_size)
     stops_early = info.valid_rows >= MIN_STOPPING_ROWS
@@ -62,12 +52,12 @@ def choose_defaults(state: Mapping[str, Any], info: DataInfo, given: Training | 
     if is_grouped and given is not None and (given_rows := apply_default(given.batch_size, 0)):
         tuned_events = min(given_rows / rows_per_event, MAX_TUNED_EVENTS)
     growth = math.sqrt(max(1, tuned_events / BATCH_EVENTS))
-    decay = min(1 / (lr * growth * DECAY_EPOCHS * steps), MAX_WEIGHT_DECAY)
+    decay = min(1 / (LR * growth * DECAY_EPOCHS * steps), MAX_WEIGHT_DECAY)
     if is_grouped and growth > 1:
-        optimizer = AdamW(lr=lr, weight_decay=decay, rates={ITEM_TABLE: growth})
+        optimizer = AdamW(lr=LR, weight_decay=decay, rates={ITEM_TABLE: growth})
         microbatch_size = math.ceil(BATCH_EVENTS * rows_per_event)
     else:
-        optimizer = AdamW(lr=lr * growth, weight_decay=decay)
+        optimizer = AdamW(lr=LR * growth, weight_decay=decay)
         microbatch_size = None
     training = Training(epochs=epochs, batch_size=batch_size, ema_decay=EMA_DECAY, microbatch_size=microbatch_size)
     return Defaults(optimizer, ConstantRate(), training, [stopping] if stops_early else [])

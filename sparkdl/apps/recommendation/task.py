@@ -136,8 +136,8 @@ class Recommendation(HistoryTask[Interactions]):
             state["time_format"] = spec.time_format
         return type(self)(self.source, state, catalog.to_arrays())
 
-    def with_revision(self, revision: int) -> Self:
-        if revision > 1 or self.source.window > MAX_LIST_LENGTH:
+    def with_basic_state(self) -> Self:
+        if self.source.window > MAX_LIST_LENGTH:
             return self
         uncapped = {name: value for name, value in self.state.items() if name != "window"}
         return type(self)(self.source, uncapped, self.arrays)

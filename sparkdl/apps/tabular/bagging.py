@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from numbers import Integral
-from typing import Any, NamedTuple
+from typing import Any
 
 from sparkdl.api.training.presets import SAVED_BAGS
 from sparkdl.api.training.recipes.base import Choice, Origin
@@ -18,7 +18,6 @@ from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.sources import CHECKPOINT, Decision, SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.limits import MAX_BAGS
 from sparkdl.optim import AdamW, Muon
 from sparkdl.tasks.registry import get_task
@@ -33,35 +32,8 @@ MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very m
 EMA_DECAY = 0.99
 MIN_PATIENCE = 4
 PATIENCE_SHARE = 0.13  # of the epochs
-
-
-class BaggingDefaults(NamedTuple):
-    """The bagging settings that depend on the defaults version.
-
-    Attributes:
-        bags: Default number of networks. If it is 1, user-requested bags train jointly as one network.
-        variants: The hyperparameter variants that the additional networks use in turn.
-        uses_all_rows: Whether every second network trains on the validation rows too.
-        muon: Further arguments of Muon.
-        max_shrunk_rows: Maximum number of training rows at which the outputs are shrunk against overfitting.
-    """
-
-    bags: int = 1
-    variants: Sequence[Variant] = (Variant(),)
-    uses_all_rows: bool = False
-    muon: Mapping[str, Any] = {}
-    max_shrunk_rows: int = 0
-
-
-BAGGING = VersionTable(
-    BaggingDefaults(),
-    {
-        4: {"bags": 5},
-        # Five iterations give no better model, and make a step a tenth longer.
-        7: {"variants": DEFAULT_VARIANTS, "uses_all_rows": True, "muon": {"momentum": 0.85, "iterations": 3}},
-        9: {"max_shrunk_rows": 200},
-    },
-)
+BAGS = 5
+MAX_SHRUNK_ROWS = 200  # of training, at which the outputs are shrunk against overfitting
 
 
 @dataclass(frozen=True)
@@ -84,28 +56,29 @@ class BaggingRules:
         if "bags" in self.args:
             bags = self.args["bags"]
             is_count = isinstance(bags, Integral) and 1 < int(bags) <= MAX_BAGS  # the network rejects other values
-            is_separate = is_count and fits_in_one_task(self.info) and (self._values.bags > 1 or self._effort == "best")
+            is_separate = (
+                is_count
+                and fits_in_one_task(self.info)
+                and (self.constraints.suits_large_batches or self._effort == "best")
+            )
             return int(bags) if is_separate and stored != 1 else 1
         if stored is not None:
             return stored
         constraints = self.constraints
-        if constraints.budget:
-            return 1
-        keeps_bags = constraints.keeps_recipe and not constraints.has_size_limit
-        return 1 if (self.args or constraints.batch_setting) and not keeps_bags else 0
+        is_limited = constraints.has_size_limit and (self.args or constraints.batch_setting)
+        return 1 if constraints.budget or is_limited else 0
 
     def apply(self, choice: Choice) -> Choice:
         """Adapt the hyperparameters of the first network to bagging, and plan the other networks."""
         fit_spec = choice.fit_spec
         callbacks = choice.callbacks
         constraints = self.constraints
-        keeps_recipe = constraints.keeps_recipe
-        default_bags = count_default_bags(fit_spec)
+        default_bags = self._count_default_bags(fit_spec)
         selects = self._effort == "best" and self._can_select(fit_spec)
         bags = int(self.args.get("bags", BEST_BAGS)) if selects else self.count_bags() or default_bags
         # A network trains as those of a bagged model do, even if a setting leaves only one.
-        if bags > 1 or (keeps_recipe and default_bags > 1 and self._may_bag):
-            is_set = constraints.given.optimizer is not None or (constraints.overrides_optimizer and not keeps_recipe)
+        if bags > 1 or (default_bags > 1 and self._may_bag):
+            is_set = constraints.given.optimizer is not None
             fit_spec = adapt_to_bagging(fit_spec, keeps_optimizer=is_set or not constraints.allows_muon)
             if constraints.allows_average:
                 callbacks = shorten_patience(callbacks, constraints.given.callbacks, fit_spec.training)
@@ -113,8 +86,7 @@ class BaggingRules:
         derives_from_bags = rotates and SAVED_BAGS in (self.origin.network_config or {})
         ancestor = self.origin.data if derives_from_bags else None
         variants = self._list_variants(selects)
-        uses_all_rows = self._values.uses_all_rows
-        finisher = Bagging(bags, rotates, ancestor, variants=variants, selects=selects, uses_all_rows=uses_all_rows)
+        finisher = Bagging(bags, rotates, ancestor, variants=variants, selects=selects, uses_all_rows=True)
         finisher = replace(finisher, backtests=not self.origin.is_warm_start, shrinks=self._shrinks)
         changed = {"optimizer": fit_spec.optimizer, "training": fit_spec.training, "callbacks": callbacks}
         decisions = [*choice.decisions, Decision(SOURCE, changed)]
@@ -131,9 +103,11 @@ class BaggingRules:
             return SOURCE._replace(name=f"no bagging, because {self.constraints.budget} limits the work")
         return SOURCE
 
-    @property
-    def _values(self) -> BaggingDefaults:
-        return BAGGING.select(self.info.spec)
+    def _count_default_bags(self, fit_spec: FitSpec) -> int:
+        """Count the networks of a new model whose hyperparameters are all left to the defaults."""
+        info = fit_spec.info
+        has_enough_rows = info.train_rows + info.valid_rows >= MIN_BAGGED_ROWS
+        return BAGS if self.constraints.suits_large_batches and is_small_fit(fit_spec) and has_enough_rows else 1
 
     @property
     def _may_bag(self) -> bool:
@@ -147,7 +121,7 @@ class BaggingRules:
         """
         constraints = self.constraints
         is_default = self._may_bag and not (constraints.budget or constraints.small_batch_setting)
-        return is_default and self.info.train_rows <= self._values.max_shrunk_rows
+        return is_default and constraints.suits_large_batches and self.info.train_rows <= MAX_SHRUNK_ROWS
 
     @property
     def _effort(self) -> str:
@@ -166,7 +140,7 @@ class BaggingRules:
             fixed += OPTIMIZER_FACTORS
         if self.constraints.fixes_length:
             fixed.append("epochs")
-        return [variant.without(fixed) for variant in (BEST_VARIANTS if selects else self._values.variants)]
+        return [variant.without(fixed) for variant in (BEST_VARIANTS if selects else DEFAULT_VARIANTS)]
 
     def _can_rotate_folds(self, fit_spec: FitSpec) -> bool:
         """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
@@ -180,9 +154,9 @@ class BaggingRules:
         if "bags" in self.args or self._effort != "default" or not self._may_bag:
             return []
         parameters = fit_spec.model.layout.num_trainable
-        if count_default_bags(fit_spec) > 1:
+        if self._count_default_bags(fit_spec) > 1:
             budget = self.constraints.budget or "the search"
-            remedy = f"Set model.bags = {self._values.bags} for the default number"
+            remedy = f"Set model.bags = {BAGS} for the default number"
             return [f"training one network, because {budget} limits the work. {remedy}"]
         if self.args and fits_in_one_task(self.info) and parameters > MAX_PARAMETERS:
             return [f"training one network with AdamW, because Muon and bagging are slow for {parameters:,} parameters"]
@@ -203,13 +177,6 @@ def is_small_fit(fit_spec: FitSpec) -> bool:
     return fits_in_one_task(fit_spec.info) and fit_spec.model.layout.num_trainable <= MAX_PARAMETERS
 
 
-def count_default_bags(fit_spec: FitSpec) -> int:
-    """Count the networks of a new model whose hyperparameters are all left to the defaults."""
-    info = fit_spec.info
-    has_enough_rows = info.train_rows + info.valid_rows >= MIN_BAGGED_ROWS
-    return BAGGING.select(info.spec).bags if is_small_fit(fit_spec) and has_enough_rows else 1
-
-
 def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
     """Spend more time on each network: update the hidden layers with Muon, and average the weights."""
     training = fit_spec.training
@@ -219,7 +186,8 @@ def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
     if keeps_optimizer or not isinstance(adam, AdamW):
         return fit_spec
     options = {option.name: getattr(adam, option.name) for option in fields(AdamW)}
-    return replace(fit_spec, optimizer=Muon(**options, **BAGGING.select(fit_spec.info.spec).muon))
+    # Five iterations give no better model, and make a step a tenth longer.
+    return replace(fit_spec, optimizer=Muon(**options, momentum=0.85, iterations=3))
 
 
 def shorten_patience(callbacks: Sequence[Callback], given: Sequence[Callback], training: Training) -> list[Callback]:

@@ -27,7 +27,7 @@ from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selectors, has_first_diverged, open_trainer
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.backends import Backend, Shards
-from sparkdl.config.settings import REVISION, flatten_settings
+from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.defaults.columns import is_large_table
@@ -77,11 +77,11 @@ class Bagging(Finisher):
 
     def export_values(self) -> dict[str, Any]:
         variants = [variant._asdict() for variant in self.variants]
-        return {"variants": variants, "uses_all_rows": self.uses_all_rows}
+        return {"variants": variants, "uses_all_rows": self.uses_all_rows, "shrinks": self.shrinks}
 
     def restore_values(self, values: Mapping[str, Any]) -> Finisher:
-        variants = [Variant(**variant) for variant in values["variants"]]
-        return replace(self, variants=variants, uses_all_rows=values["uses_all_rows"])
+        variants = [Variant(**variant) for variant in values.get("variants", ())]
+        return replace(self, **{**values, "variants": variants or self.variants})
 
     def describe(self) -> list[str]:
         if self.selects:
@@ -187,13 +187,8 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
     settings = flatten_settings(model=task.model.net, optimizer=task.optimizer, schedule=task.schedule)
     settings = {key: value for key, value in settings.items() if not key.endswith(".trim")}  # which 0.6.0 lacks
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
-    given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
-    # The digests of 0.5.0 lack these keys. The checksum of the rows covers any effect that they have.
-    added = ["data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe"]
-    added += ["data.pixel_range", "data.palette", "data.spaced_tags", "data.tag_names", "training.int8", REVISION]
-    given = {key: value for key, value in given.items() if key not in added}
-    given = {key: value for key, value in given.items() if value or not key.endswith((".amounts", ".lora_rank"))}
-    given = {key: value for key, value in given.items() if value is not None or not key.endswith(".padding")}
+    about = loop.checkpoints.about
+    given = {k: v for k, v in about.get("bag_settings", about["settings"]).items() if not k.startswith("strategy.")}
     run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]
     return NetworkFiles(loop.checkpoints, run, loop.is_resumed)
 

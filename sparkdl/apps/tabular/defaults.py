@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
@@ -18,7 +17,6 @@ from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.large_batch import MANY_ROWS, MIN_LAST_BATCH, BatchRule, scale_bag_rates
 from sparkdl.defaults.omissions import apply_default, apply_defaults, suggest_defaults
 from sparkdl.defaults.sources import SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn import Loss, MemberMean, Model, SoftmaxCrossEntropy
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
@@ -43,46 +41,11 @@ TABLE_EMA_DECAY = 0.98
 MANY_CLASSES = 10
 NUMBERS = "table_embedding_*/numbers"
 FREQUENCIES_AND_PHASES = (f"{NUMBERS}/f", f"{NUMBERS}/p")  # of periodic embeddings; they have no weight decay
-
-
-class TabularDefaults(NamedTuple):
-    """The values that depend on the version of the defaults.
-
-    Attributes:
-        is_tuned: Whether the sizes, the rates and the monitored metric are those after version 1.
-        lr: Learning rate with small batches.
-        low_lr: The same for many columns or rows.
-        large_batch_lr: Learning rate at TABLE_BATCH.
-        min_last_batch: An epoch skips its last minibatch if that is a smaller share of the batch size.
-        adaptive_bins: Whether the bins adapt to the values.
-        categories: Defaults of the `DataSpec` for categorical columns.
-        frequency_scale: Scale of the periodic embeddings on small tables, or 0 for none.
-        growth_rows: Above this many training rows, the network and the number of updates follow the rows.
-    """
-
-    is_tuned: bool = False
-    lr: float = 0.015
-    low_lr: float = 0.003
-    large_batch_lr: float = 0.04
-    min_last_batch: float = 0.0
-    adaptive_bins: bool = False
-    categories: Mapping[str, Any] = {}
-    frequency_scale: float = 0.0
-    growth_rows: float = math.inf
-
-
-TABULAR = VersionTable(
-    TabularDefaults(),
-    {
-        2: {
-            "is_tuned": True,
-            "min_last_batch": MIN_LAST_BATCH,
-            "adaptive_bins": True,
-            "categories": {"min_category_count": 10, "category_dropout": 10.0},
-        },
-        7: {"frequency_scale": 0.3, "growth_rows": 1_000_000},
-    },
-)
+LR = 0.015  # with small batches
+LOW_LR = 0.003  # the same for many columns or rows
+LARGE_BATCH_LR = 0.04  # at TABLE_BATCH
+FREQUENCY_SCALE = 0.3  # of the periodic embeddings on small tables
+GROWTH_ROWS = 1_000_000  # above this many training rows, the network and the number of updates follow the rows
 
 
 class Hyperparameters(NamedTuple):
@@ -105,7 +68,6 @@ class Hyperparameters(NamedTuple):
     max_epochs: int
     min_epochs: int = 3
     patience_share: float = 0.0
-    label_smoothing: float = 0.0
     frequency_scale: float = 0.0
 
 
@@ -117,15 +79,12 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
     rows = info.train_rows + info.valid_rows
     wide = len(info.spec.features) > MANY_COLUMNS
     classes = get_task(info).count_classes(info)
-    values = TABULAR.select(info.spec)
-    if not values.is_tuned:
-        return _select_legacy_hyperparameters(rows, wide, classes)
     scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
     preset = Hyperparameters(
         members=4 if rows < FEW_ROWS else 2,
         hidden=192 if classes > MANY_CLASSES else 128,
         batch_size=512 if rows > MANY_ROWS else min(max(32 * (rows // 512), 32), 256),
-        lr=values.low_lr if wide or rows > MANY_ROWS else values.lr,
+        lr=LOW_LR if wide or rows > MANY_ROWS else LR,
         updates=500 if rows < FEW_ROWS else 800 if classes == 2 or wide else 1200,
         dim=4 if wide else 8,
         dropout=0.1 if classes else 0.0,
@@ -136,18 +95,18 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
         max_epochs=30,
         patience_share=0.4,  # much of the gain comes late, when the learning rate has decayed
     )
-    if info.train_rows > values.growth_rows:
+    if info.train_rows > GROWTH_ROWS:
         return _grow_network(preset, info)
     is_small = rows >= MIN_BAGGED_ROWS and info.train_rows <= MANY_ROWS
-    return _add_periodic_embeddings(preset, values.frequency_scale) if is_small and values.frequency_scale else preset
+    return _add_periodic_embeddings(preset) if is_small else preset
 
 
-def _add_periodic_embeddings(preset: Hyperparameters, scale: float) -> Hyperparameters:
+def _add_periodic_embeddings(preset: Hyperparameters) -> Hyperparameters:
     """Enable periodic embeddings of numeric columns, with the learning rates that were tuned for them."""
     bins = f"{NUMBERS}/w"
     # The members' scales select the features, so they learn fast.
     rates = {**preset.rates, bins: preset.rates[bins] / 2, "members_*": 4.0, "member_dense_*/W": 0.3}
-    return preset._replace(frequency_scale=scale, lr=0.8 * preset.lr, rates=rates)
+    return preset._replace(frequency_scale=FREQUENCY_SCALE, lr=0.8 * preset.lr, rates=rates)
 
 
 def _grow_network(preset: Hyperparameters, info: DataInfo) -> Hyperparameters:
@@ -164,30 +123,10 @@ def _grow_network(preset: Hyperparameters, info: DataInfo) -> Hyperparameters:
     return preset._replace(members=1, hidden=32 * round(growth * preset.hidden / 32), dropout=dropout)
 
 
-def _select_legacy_hyperparameters(num_rows: int, has_many_columns: bool, num_classes: int) -> Hyperparameters:
-    large = (1, 128, 512, 8e-3, 450) if num_classes else (4, 128, 256, 2e-3, 900)
-    members, hidden, batch_size, lr, updates = (8, 256, 128, 5e-3, 900) if num_rows < FEW_ROWS else large
-    return Hyperparameters(
-        members=members,
-        hidden=hidden,
-        batch_size=batch_size,
-        lr=lr,
-        updates=updates,
-        dim=8 if has_many_columns else 16,
-        dropout=0.1 if num_classes else 0.0,
-        rates={f"{NUMBERS}/*": 10.0},
-        weight_decay=0.01,
-        beta2=0.999,
-        max_epochs=25,
-        label_smoothing=0.1 if num_classes > 2 else 0.0,
-    )
-
-
 def fill_preprocessing(spec: DataSpec, has_validation_set: bool) -> DataSpec:
     """Bin numeric features by quantile, and hold out 15 % of the rows if there is no other validation data."""
-    values = TABULAR.select_requested(spec)
-    spec = fill_validation(suggest_defaults(spec, **values.categories), has_validation_set)
-    bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=values.adaptive_bins)
+    spec = fill_validation(suggest_defaults(spec, min_category_count=10, category_dropout=10.0), has_validation_set)
+    bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=True)
     return replace(spec, numbers=spec.numbers or bins)
 
 
@@ -195,12 +134,12 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
     preset = select_hyperparameters(info)
     training = _fill_batch_size_and_epochs(components.training, info, preset)
-    loss = components.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
+    loss = components.loss or SoftmaxCrossEntropy()
     optimizer = AdamW(
         preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
     )
     patience = max(8, round(preset.patience_share * training.epochs))
-    monitor = choose_monitored_metric(get_task(info, loss), loss, TABULAR.select(info.spec))
+    monitor = choose_monitored_metric(get_task(info, loss), loss)
     stopping = EarlyStopping(monitor, patience=patience)
     can_stop = info.valid_rows and info.can_select_epoch
     keep_callbacks = not can_stop or any(isinstance(c, EarlyStopping) for c in components.callbacks)
@@ -209,40 +148,36 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     return FitComponents(MemberMean(loss), components.optimizer or optimizer, schedule, training, callbacks)
 
 
-def choose_monitored_metric(task: Task, loss: Loss, values: TabularDefaults) -> str:
+def choose_monitored_metric(task: Task, loss: Loss) -> str:
     """Name the validation metric that selects the best epoch."""
-    metric = find_metric_matching_loss(task, loss, values)
+    metric = find_metric_matching_loss(task, loss)
     return "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
 
 
-def choose_search_metric(task: Task, loss: Loss, spec: DataSpec, varies_loss: bool) -> str:
-    """Name the metric that ranks trials. Those of version 1 do not depend on the loss, so they can compare losses."""
-    return choose_monitored_metric(task, loss, TabularDefaults() if varies_loss else TABULAR.select(spec))
+def choose_search_metric(task: Task, loss: Loss, varies_loss: bool) -> str:
+    """Name the metric that ranks trials. If their losses differ, it is one that all of them compute."""
+    if varies_loss and find_metric_matching_loss(task, loss) in (None, LogLoss()):
+        is_weighted = getattr(loss, "class_weights", None) is not None
+        metric = (REGRESSION if task is MULTILABEL else task).primary_metric
+        return "val_loss" if metric is None or is_weighted else f"val_{metric.name}"
+    return choose_monitored_metric(task, loss)
 
 
 def choose_metrics(info: DataInfo, requested: Sequence[Metric], loss: Loss) -> Sequence[Metric]:
     """Return the metrics of a fit."""
-    return add_monitored_metric(requested, get_task(info, loss), loss, TABULAR.select(info.spec))
+    return add_monitored_metric(requested, get_task(info, loss), loss)
 
 
-def add_monitored_metric(
-    requested: Sequence[Metric], task: Task, loss: Loss, values: TabularDefaults
-) -> Sequence[Metric]:
+def add_monitored_metric(requested: Sequence[Metric], task: Task, loss: Loss) -> Sequence[Metric]:
     """Return the requested or default metrics, plus the one that early stopping monitors."""
-    monitored = find_metric_matching_loss(task, unwrap_loss(loss), values)
+    monitored = find_metric_matching_loss(task, unwrap_loss(loss))
     metrics = tuple(requested) or task.choose_metrics(loss)
     return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
 
-def find_metric_matching_loss(task: Task, loss: Loss, values: TabularDefaults) -> Metric | None:
-    """Return the metric that computes the training loss from final predictions, or None if there is none.
-
-    Version 1 of the preset's defaults returns log loss or MSE instead of None, and MSE for binary cross-entropy.
-    """
-    metric = task.primary_metric if type(loss) is type(task.default_loss) else find_metric_for_loss(loss)
-    if not values.is_tuned and metric in (None, LogLoss()):
-        return (REGRESSION if task is MULTILABEL else task).primary_metric
-    return metric
+def find_metric_matching_loss(task: Task, loss: Loss) -> Metric | None:
+    """Return the metric that computes the training loss from final predictions, or None if there is none."""
+    return task.primary_metric if type(loss) is type(task.default_loss) else find_metric_for_loss(loss)
 
 
 def _fill_batch_size_and_epochs(training: Training, info: DataInfo, preset: Hyperparameters) -> Training:
@@ -253,36 +188,34 @@ def _fill_batch_size_and_epochs(training: Training, info: DataInfo, preset: Hype
     rows = apply_default(training.batch_size, preset.batch_size)
     epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
     full_steps, rest = divmod(info.train_rows, rows * training.accumulate)
-    if full_steps and 0 < rest < TABULAR.select(info.spec).min_last_batch * rows:
+    if full_steps and 0 < rest < MIN_LAST_BATCH * rows:
         training = replace(training, steps_per_epoch=training.steps_per_epoch or full_steps)
     return apply_defaults(training, batch_size=rows, epochs=epochs)
 
 
 def choose_batch_rule(info: DataInfo) -> BatchRule:
     """Return the large-batch rule of the tabular network."""
-    values = TABULAR.select(info.spec)
-    steps = 128.0 * max(info.train_rows / values.growth_rows, 1.0) ** (1 / 4)  # a wider network needs more updates
-    scale = partial(_scale_for_tables, values.large_batch_lr)
-    scale_trained = partial(_scale_for_trained_tables, values.large_batch_lr)
-    return BatchRule(steps, 1024, 1 << 17, scale, scale_trained, TABLE_EMA_DECAY, TABLE_BATCH, source=LARGE_BATCHES)
+    steps = 128.0 * max(info.train_rows / GROWTH_ROWS, 1.0) ** (1 / 4)  # a wider network needs more updates
+    scalings = _scale_for_tables, _scale_for_trained_tables
+    return BatchRule(steps, 1024, 1 << 17, *scalings, TABLE_EMA_DECAY, TABLE_BATCH, source=LARGE_BATCHES)
 
 
-def _scale_for_tables(peak_lr: float, small: Rule, batch_size: int, model: Model) -> Optimizer:
+def _scale_for_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
     """Use Muon at a high rate. Strong decay keeps the embeddings of rare categories from overfitting at that rate."""
-    lr = _choose_table_lr(peak_lr, batch_size)
-    decay = large_batch.TABLE_DECAY * peak_lr / lr if batch_size > TABLE_BATCH else large_batch.TABLE_DECAY
+    lr = _choose_table_lr(batch_size)
+    decay = large_batch.TABLE_DECAY * LARGE_BATCH_LR / lr if batch_size > TABLE_BATCH else large_batch.TABLE_DECAY
     rates = scale_bag_rates(small, lr, batch_size)
     return Muon(lr, beta2=large_batch.BETA2, weight_decay=decay, exclude=small.exclude, rates=rates)
 
 
-def _scale_for_trained_tables(peak_lr: float, small: Rule, batch_size: int, model: Model) -> Optimizer:
+def _scale_for_trained_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
     """Use half the rate and the small-batch decay, so that categories absent from the new rows are not forgotten."""
-    lr = _choose_table_lr(peak_lr, batch_size) / 2
+    lr = _choose_table_lr(batch_size) / 2
     rates = scale_bag_rates(small, lr, batch_size)
     return Muon(lr, beta2=large_batch.BETA2, weight_decay=small.weight_decay, exclude=small.exclude, rates=rates)
 
 
-def _choose_table_lr(peak_lr: float, batch_size: int) -> float:
+def _choose_table_lr(batch_size: int) -> float:
     """Return a rate that peaks at TABLE_BATCH. Beyond it, gradients have too little noise to prevent memorizing."""
     ratio = batch_size / TABLE_BATCH
-    return peak_lr * math.pow(ratio, 1 / 2 if ratio < 1 else -1 / 3)
+    return LARGE_BATCH_LR * math.pow(ratio, 1 / 2 if ratio < 1 else -1 / 3)

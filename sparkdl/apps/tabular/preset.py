@@ -77,7 +77,7 @@ class TabularModelPreset(Preset):
         """Whether the user has set an argument that only the tabular network has. `bags=1` suits every network."""
         return any((name, value) != ("bags", 1) for name, value in self.args.items())
 
-    def choose_monitored_metric(self, loss: Loss | None, *, version: int = 2, task: Task | None = None) -> str:
+    def choose_monitored_metric(self, loss: Loss | None, *, task: Task | None = None) -> str:
         """Return the name of the validation metric that selects the best epoch or trial.
 
         The tabular network is an ensemble, so a metric of its averaged prediction is preferred, such as "val_log_loss".
@@ -85,19 +85,18 @@ class TabularModelPreset(Preset):
         class weights or no matching metric. `task` defaults to the one that the loss implies.
         """
         loss = loss or SoftmaxCrossEntropy()
-        values = tabular_defaults.TABULAR.rows[version]
-        return tabular_defaults.choose_monitored_metric(task or find_implied_task(loss), loss, values)
+        return tabular_defaults.choose_monitored_metric(task or find_implied_task(loss), loss)
 
     def choose_metrics(
-        self, requested: Sequence[Metric], user_loss: Loss | None, *, version: int = 2, task: Task | None = None
+        self, requested: Sequence[Metric], user_loss: Loss | None, *, task: Task | None = None
     ) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors.
 
-        `requested` holds the metrics that the user asked for, and `version` is the version of the defaults.
+        `requested` holds the metrics that the user asked for.
         """
         loss = user_loss or SoftmaxCrossEntropy()
         task = task or find_implied_task(loss)
-        return tabular_defaults.add_monitored_metric(requested, task, loss, tabular_defaults.TABULAR.rows[version])
+        return tabular_defaults.add_monitored_metric(requested, task, loss)
 
 
 def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[str, Any]:

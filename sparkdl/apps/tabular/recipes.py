@@ -68,7 +68,7 @@ class DefaultRecipe(Recipe):
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
         task = choose_task(spec, loss)
-        metric = defaults.choose_search_metric(task, loss or SoftmaxCrossEntropy(), spec, varies_loss(searched_keys))
+        metric = defaults.choose_search_metric(task, loss or SoftmaxCrossEntropy(), varies_loss(searched_keys))
         return metric, None
 
 

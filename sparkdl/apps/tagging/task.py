@@ -157,7 +157,7 @@ class StepDecoder(Decoder):
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
         is_raw_text = False
         if self._text_kind is not None and self.rows is not None and not is_list(self.rows.type):
-            is_raw_text = self._text_kind.is_legacy or not all(
+            is_raw_text = self._text_kind._reads_whole_text or not all(
                 isinstance(read_words(text), list) for text in self.rows.drop_null().to_pylist() or [""]
             )
         return np.fromiter(self._iter_spans(y) if is_raw_text else self._iter_tags(y), object, len(y))

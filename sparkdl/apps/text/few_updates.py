@@ -11,7 +11,7 @@ import statistics
 from abc import abstractmethod
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.apps.text.finetuning_defaults import Rates, build_finetuning_schedule, choose_finetuning_lr
@@ -20,7 +20,6 @@ from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.defaults.large_batch import set_batch_size
 from sparkdl.defaults.omissions import apply_default
 from sparkdl.defaults.sources import Decision, SettingSource
-from sparkdl.defaults.versions import VersionTable
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim import Muon
 from sparkdl.train import FitSpec
@@ -36,15 +35,6 @@ WEIGHT_RMS = 0.06  # of the base matrices for which the rates were chosen
 MEASURED_ROWS = 64  # of each matrix
 MOMENTUM = 0.8  # few updates cannot average over many
 MICROBATCH = 16  # a larger pass over long texts would recompute its activations
-
-
-class FewUpdates(NamedTuple):
-    """Default rule for whether LoRA fine-tuning of a pretrained model uses large batches with few optimizer steps."""
-
-    applies: bool = False
-
-
-FEW_UPDATES = VersionTable(FewUpdates(), {10: {"applies": True}})
 
 
 class AdapterRecipe(Recipe):
@@ -84,7 +74,7 @@ class AdapterRecipe(Recipe):
     def _choose_batch_size(self, info: DataInfo, given: Training, origin: Origin) -> int | None:
         """Return the batch size for large-batch fine-tuning with Muon, or None if the fit keeps small batches."""
         has_adapters = list_pretrained_features(info)[0].kind.tune == "lora"
-        if not FEW_UPDATES.select(info.spec).applies or not has_adapters or origin.is_warm_start:
+        if not has_adapters or origin.is_warm_start:
             return None
         rows = info.train_rows
         if rows * self.default_epochs < self.min_updates * self.min_batch:

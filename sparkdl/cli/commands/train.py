@@ -153,7 +153,7 @@ def _format_overrides(values: Mapping[str, Any]) -> list[str]:
 
 def _load_draft(args: argparse.Namespace) -> Config:
     """Load a provisional configuration from the overrides that do not depend on the features."""
-    data_keys = ("train", "label", "format", "options", "weight", "valid", "defaults_version")
+    data_keys = ("train", "label", "format", "options", "weight", "valid")
     prefixes = ("training.", "output.", "checkpoint.", *(f"data.{key}" for key in data_keys))
     data = {"features": [""], "task": args.task, "label": needs_label(args) and LABEL}
     overrides = [override for override in args.set if override.startswith(prefixes)]
@@ -166,7 +166,7 @@ def _describe_overrides(
     """Return the `Selection` from the options and the overrides in `table`, and the spec of the model to fine-tune."""
     keys = table.get("data", {})
     model = table.get("model", {})
-    given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
+    given = select_columns(args, draft.data).add_options(keys).resume(read_resumed_settings(draft.checkpoint))
     network = match_name(str(model.get("name", "")), NETWORKS) or None
     given = given._replace(network=identify_base_model(network, model.get("weights")))
     if "function" in model or takes_values(LOSSES.get(match_name(str(table.get("loss", {}).get("name")), LOSSES))):
@@ -176,7 +176,8 @@ def _describe_overrides(
     if not model.get("weights"):
         return given, None
     stored = read_stored_spec(str(model["weights"]))
-    return given._replace(reads_contents=False) if stored is None else given.keep_to_version(stored), stored
+    reads_contents = given.reads_contents and stored is not None and stored.reading.reads_contents
+    return given._replace(reads_contents=reads_contents), stored
 
 
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:

@@ -22,5 +22,5 @@ class Answers(Numbers):
         return profile.modality == self.modality
 
     def choose_role(self, spec: DataSpec) -> Role | None:
-        is_trimmed = any(kind.is_legacy for kind in select_pretrained(spec.columns).values())
+        is_trimmed = any(kind._reads_whole_text for kind in select_pretrained(spec.columns).values())
         return "text" if is_trimmed else "verbatim"

@@ -50,7 +50,8 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
-    for key in ("format", "markers", "unit", "period", "amounts", "numbers", "head", "joined", "lora_rank", "_release"):
+    optional = "format", "markers", "unit", "period", "amounts", "numbers", "head", "joined", "lora_rank"
+    for key in (*optional, "_reads_whole_text", "_keeps_markup"):
         if key in values and not values[key]:  # earlier releases reject the key
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":

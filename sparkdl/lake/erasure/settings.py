@@ -14,7 +14,7 @@ from sparkdl.config.choices import allow_model_function_import
 from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry.version import Version
-from sparkdl.storage.upgrade import upgrade_keys
+from sparkdl.storage.upgrade import upgrade
 from sparkdl.tasks.registry import HISTORY_TASKS
 
 OMITTED = "omitted"  # the section of `to_dict` that lists the keys which the user left unset
@@ -40,7 +40,7 @@ def restore_config(config: Config, production: Version, use_current: Collection[
     current = {*CURRENT, *map(_normalize_key, use_current)}
     table = to_dict(config)
     now = to_stored_form(config)
-    written = upgrade_keys(production.about["config"])
+    written = upgrade("config", production.about["config"])
     stored = complete_stored_config(written)
     known = {*CURRENT, *(f"{section}.{key}" for each in (stored, now) for section in each for key in each[section])}
     notes = [f"Ignore {key}, which neither configuration sets." for key in sorted(current - known) if "." in key]

@@ -35,7 +35,7 @@ from sparkdl.storage.location import MODEL_FILES
 from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
-from sparkdl.storage.upgrade import check_format_version
+from sparkdl.storage.upgrade import check_format_version, upgrade
 from sparkdl.train.checkpoint.warm_start import (
     ENCODERS,
     FORMAT_VERSION,
@@ -43,7 +43,6 @@ from sparkdl.train.checkpoint.warm_start import (
     SCALING,
     WEIGHTS,
     copy_tensors_into,
-    keep_release_reading,
     read_pretrained_encoders,
 )
 from sparkdl.train.history import History
@@ -251,7 +250,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     metrics = tuple(decode_metric(m) for m in record["metrics"])
     epochs = History.from_json(history.decode())
     encoders = read_pretrained_encoders(files, path, record)
-    data = keep_release_reading(record["data"], record.get("sparkdl_version"))
+    data = upgrade("model", record)["data"]
     state = ModelState(model, params, data, metrics, epochs, record["created"], encoders=encoders)
     saved_epoch = None if record.get("saved_epoch") is None else int(record["saved_epoch"])
     return replace(state, saved_epoch=saved_epoch, verdict=record.get("verdict"), settings=record.get("settings"))

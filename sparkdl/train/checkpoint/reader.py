@@ -15,9 +15,8 @@ from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.outputs import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import from_safetensors, verify_checksum
-from sparkdl.storage.upgrade import check_format_version
+from sparkdl.storage.upgrade import check_format_version, upgrade
 from sparkdl.train.checkpoint.incremental import apply_checkpoint_delta
-from sparkdl.train.checkpoint.warm_start import keep_release_reading
 
 log = logging.getLogger(__name__)
 
@@ -38,9 +37,9 @@ class Checkpoint(NamedTuple):
     tensors: dict[str, Array]
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether the checkpoint has the oldest format, which records neither the data nor the hyperparameters."""
-        return "about" not in self.state
+    def is_undescribed(self) -> bool:
+        """Whether the checkpoint records neither the data nor the hyperparameters."""
+        return self.dataset_metadata is None
 
     def get_run_metadata(self, key: str) -> Any:
         """Return the stored information about the training run under `key`, such as "data", or None."""
@@ -49,8 +48,7 @@ class Checkpoint(NamedTuple):
     @property
     def dataset_metadata(self) -> dict[str, Any] | None:
         """The stored description of the training data (shapes, classes and preprocessing) as a dict, or None."""
-        release = self.state.get("versions", {}).get("sparkdl")
-        info: dict[str, Any] | None = keep_release_reading(self.get_run_metadata("data"), release)
+        info: dict[str, Any] | None = self.get_run_metadata("data")
         return info
 
 
@@ -75,7 +73,7 @@ def read_latest_settings(files: Files, folder: str) -> dict[str, Any]:
         with suppress(*DAMAGED):
             location = find_complete_folder(files, posixpath.join(folder, name), (STATE, TENSORS))
             state = read_checksummed_json(files, posixpath.join(location, STATE))
-            return dict(state.get("about", {}).get("settings", {}))
+            return dict(upgrade("checkpoint", state)["about"].get("settings", {}))
     return {}
 
 
@@ -97,7 +95,7 @@ def _read_checkpoint(files: Files, path: str) -> Checkpoint:
         raise InvalidValueError(f"the checkpoint is corrupt: {STATE} is missing the key {missing[0]!r}")
     tensors = _read_tensors(files, location, state["tensors"])
     arrays = _merge_with_full_checkpoint(files, path, state, tensors) if "builds_on" in state else tensors
-    return Checkpoint(path, state, arrays)
+    return Checkpoint(path, upgrade("checkpoint", state), arrays)
 
 
 def _merge_with_full_checkpoint(

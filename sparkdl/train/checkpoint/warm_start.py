@@ -19,7 +19,7 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.outputs import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, read_metadata, verify_checksum
-from sparkdl.storage.upgrade import check_format_version
+from sparkdl.storage.upgrade import check_format_version, upgrade
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
             record = read_checksummed_json(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             verify_checksum(raw, record["weights"])
-            data = keep_release_reading(record["data"], record.get("sparkdl_version"))
+            data = upgrade("model", record)["data"]
             net = record["net"]
             encoders = read_pretrained_encoders(files, folder, record)
         tensors = read_state_dict(raw) if name.endswith(TORCH_SUFFIXES) else from_safetensors(raw)
@@ -127,20 +127,6 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
     except (OSError, KeyError, TypeError, ValueError, MemoryError) as e:
         raise ModelFormatError(f"The weights in {name} cannot be read: {e}") from e
-
-
-def keep_release_reading(data: Any, release: str | None) -> Any:
-    """Mark the chat and tagged-text columns in `data` stored by sparkdl 0.7.0 or 0.8.0 with that `release`.
-
-    The columns are then read by that release's rules. `data` is modified in place and returned.
-    """
-    if release in ("0.7.0", "0.8.0") and data:
-        kinds = [*data["spec"]["columns"].values(), *(column["kind"] for column in data["preprocess"].get("table", ()))]
-        for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):
-            kind["_release"] = release
-            if kind["kind"] == "chat":
-                kind.setdefault("prompt_format", "text" if release == "0.7.0" else "chat")
-    return data
 
 
 def read_pretrained_encoders(files: Files, folder: str, model_json: Mapping[str, Any]) -> dict[str, Array]:

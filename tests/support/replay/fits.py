@@ -235,11 +235,6 @@ DEFAULTS = {
         partial(rows.make_mixed_table, 4843), BERT, ["words"], "word_tags", "tagging", epochs=None, workers=4
     ),
     "resnet": images("resnet20", ["pixels"], "class", "cnn", epochs=2),
-    **{
-        f"version_{version}": table(TABULAR, COLUMNS, "class", "classification", spec={"defaults_version": version})
-        for version in (1, 3, 5, 7)
-    },
-    "version_8": table(MLP, COLUMNS, "class", *MLPS, spec={"defaults_version": 8}, epochs=None),
 }
 OPTIONS = {
     **{

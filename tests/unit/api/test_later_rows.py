@@ -101,11 +101,13 @@ def test_onnx_marks_later_rows_from_the_trend_of_its_sidecar(model, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", [7, 8])
-def test_a_bare_file_of_weights_is_fine_tuned_with_the_inputs_that_it_has(version, tmp_path):
-    fit(spec=replace(SPEC, defaults_version=version), epochs=1).save(tmp_path / "model")
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_a_bare_file_of_weights_is_fine_tuned_with_the_inputs_that_it_has(is_marked, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("sparkdl.api.training.later_rows.MIN_ROWS", 0 if is_marked else np.inf)
+        fit(epochs=1).save(tmp_path / "model")
     tuned = fit(weights=tmp_path / "model" / "weights.safetensors", epochs=1)
-    assert (find_ordering_time(tuned.data) is not None) == (version == 8)
+    assert (find_ordering_time(tuned.data) is not None) == is_marked
 
 
 def test_two_years_keep_the_season_of_later_rows_but_not_their_year():
@@ -188,14 +190,11 @@ def test_both_stages_start_from_the_weights_of_a_module():
     )
 
 
-def test_earlier_defaults_and_fine_tuning_get_no_estimate(model, tmp_path):
-    earlier = fit_one_step(spec=replace(SPEC, defaults_version=7))
-    assert find_ordering_time(earlier.data) is None
+def test_fine_tuning_gets_no_estimate(model, tmp_path):
     model.save(tmp_path / "model")
     tuned = fit_one_step(net="tabular", weights=tmp_path / "model")
     assert find_ordering_time(tuned.data) is not None
     assert not tuned.verdict.later_metrics
-    assert not earlier.verdict.later_metrics
 
 
 def test_the_latest_rows_validate_and_the_final_model_learns_from_them():

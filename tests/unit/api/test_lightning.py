@@ -13,6 +13,7 @@ import sparkdl
 from sparkdl.config import settings
 from sparkdl.errors import ConfigError
 from sparkdl.tuning import search
+from tests.support.defaults import patch_options
 
 torch = pytest.importorskip("torch")
 with warnings.catch_warnings():
@@ -441,15 +442,15 @@ def test_failed_step_without_forward_is_the_error():
         fit(derive(Autoencoder, training_step=lambda self, batch: self.encoder(batch["x"]) + batch["image"])(), None)
 
 
-@pytest.mark.parametrize("revision", [4, settings.NEWEST_REVISION])
-def test_resumed_fit_keeps_its_loss_and_its_optimizer(revision, tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_step", [False, True])
+def test_resumed_fit_keeps_its_loss_and_its_optimizer(has_step, tmp_path, monkeypatch):
     module = derive(Classifier, configure_optimizers=every_third_step)()
     with monkeypatch.context() as patch:
-        patch.setattr(settings, "NEWEST_REVISION", revision)
+        patch_options(patch, settings.RunOptions, imports_training_step=has_step)
         whole = fit(module, "y", epochs=3, batch_size=4)
         fit(module, "y", epochs=1, batch_size=4, checkpoints=tmp_path)
     np.testing.assert_array_equal(fit(module, "y", epochs=3, batch_size=4, checkpoints=tmp_path).params, whole.params)
-    assert isinstance(whole.model.loss, sparkdl.nn.GraphLoss) == (revision > 4)
+    assert isinstance(whole.model.loss, sparkdl.nn.GraphLoss) == has_step
 
 
 def test_search_passes_arguments_to_configure_optimizers():
@@ -471,7 +472,7 @@ def test_search_of_a_release_resumes_without_the_step(tmp_path, monkeypatch):
     options = {"sampler": "grid", "training": {"epochs": 1}, "on_trial": lambda _: None, "folder": str(tmp_path)}
     arguments = ROWS, Classifier(), sparkdl.DataSpec(["x"], "y"), {"optimizer.lr": [0.1]}
     with monkeypatch.context() as patch:
-        patch.setattr(settings, "NEWEST_REVISION", 4)
+        patch_options(patch, settings.RunOptions, imports_training_step=False)
         first = search(*arguments, valid=ROWS, **options)
     np.testing.assert_array_equal(search(*arguments, valid=ROWS, **options).model.params, first.model.params)
     assert isinstance(first.model.model.loss, sparkdl.nn.SoftmaxCrossEntropy)

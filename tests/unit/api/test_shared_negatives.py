@@ -141,14 +141,13 @@ def test_the_division_by_tokens_does_not_change_an_accumulated_update(strategy):
     assert_same_fit(train(strategy=strategy, workers=3, **options), train(**options))
 
 
-@pytest.mark.parametrize(("version", "workers"), [(9, 4), (10, 64)])
-def test_the_planner_gives_a_costly_encoder_all_slots(version, workers):
-    spec = DataSpec(["query", "answer"], task="text_pairs", columns={"query": COLUMN}, defaults_version=version)
+def test_the_planner_gives_a_costly_encoder_all_slots():
+    spec = DataSpec(["query", "answer"], task="text_pairs", columns={"query": COLUMN})
     request = resolve_arguments(make_pairs(200), spec, FitSettings("tabular"))
     with read_data(request) as dataset:
         plan = plan_training(request, dataset)
     cluster = describe_cluster(request, AllReduce(), 64, TaskSlots(64))
-    assert choose_workers(cluster, plan.fit_spec, replace(plan.workload, row_s=10.0)).workers == workers
+    assert choose_workers(cluster, plan.fit_spec, replace(plan.workload, row_s=10.0)).workers == 64
 
 
 @pytest.mark.parametrize("loss", [{}, {"group_size": 32}])
@@ -171,7 +170,6 @@ def test_a_worker_with_local_steps_compares_all_of_its_rows(caplog):
 @pytest.mark.parametrize(
     "options",
     [
-        {"spec": {"defaults_version": 9}},
         {"loss": nn.InBatchContrastive(group_size=32)},
         {"training": {"virtual_workers": 2}},
         {"scale_lr": True},
@@ -185,15 +183,17 @@ def test_some_settings_keep_fixed_groups(options):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("version", "group_size"), [(9, 32), (10, None)])
-def test_a_stored_model_and_a_checkpoint_keep_their_groups(version, group_size, tmp_path):
-    options = {"spec": {"defaults_version": version}, "loss": {"name": "in_batch_contrastive", "scale": 10}}
-    first = train(checkpoints=tmp_path / "checkpoints", **options)
+@pytest.mark.parametrize("group_size", [32, None])
+def test_a_stored_model_and_a_checkpoint_keep_their_groups(group_size, tmp_path):
+    options = {"loss": {"name": "in_batch_contrastive", "scale": 10}}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sparkdl.api.training.request.can_share_negatives", lambda *_: group_size is None)
+        first = train(checkpoints=tmp_path / "checkpoints", **options)
+        whole = train(training={"epochs": 2}, **options)
     first.save(tmp_path / "model")
     resumed = train(checkpoints=tmp_path / "checkpoints", training={"epochs": 2}, workers=2, **options)
-    np.testing.assert_allclose(resumed.params, train(training={"epochs": 2}, **options).params, atol=1e-9)
-    for model in (sparkdl.load(tmp_path / "model"), train(weights=first), train(weights=tmp_path / "model")):
-        assert model.model.loss.group_size == group_size
+    np.testing.assert_allclose(resumed.params, whole.params, atol=1e-9)
+    assert sparkdl.load(tmp_path / "model").model.loss.group_size == group_size
 
 
 def test_spark_shares_negatives_through_the_driver(spark):

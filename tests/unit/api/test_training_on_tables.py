@@ -11,16 +11,14 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import CheckpointPlan, DataSpec, EarlyStopping, Training
+from sparkdl import CheckpointPlan, DataSpec, Training
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.data import Category, Number
-from sparkdl.data.labels import LabelMap
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.defaults.components import FitComponents
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import MSE, MemberMean, SoftmaxCrossEntropy
+from sparkdl.nn import MSE, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import ZOO
-from sparkdl.optim import SGD, AdamW, WarmUp
+from sparkdl.optim import SGD, WarmUp
 from sparkdl.strategies import AllReduce
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -79,39 +77,6 @@ def test_regression_predicts_in_original_units() -> None:
     price = 5000.0 + 100 * ages
     model = sparkdl.fit(table.set_column(3, "y", pa.array(price)), SMALL, SPEC, loss=MSE(), **SHORT)
     assert abs(model.predict(table).mean() - price.mean()) < price.std()  # from the first epochs on
-
-
-def test_version_1_keeps_the_released_hyperparameters() -> None:
-    actual: list[Any] = []
-    spec = replace(SPEC, defaults_version=1)
-    sparkdl.fit(people(), "tabular", spec, workers=1, on_start=actual.append, training=Training(epochs=1))
-    (task,) = actual
-    info = task.info
-    assert 0.05 < info.valid_rows / 400 < 0.25
-    assert (task.training.batch_size, task.model.out_shape) == (128, (8, 2))
-    assert isinstance(task.optimizer, AdamW)
-    segments = task.model.layout.segments
-    fast = [segment.name for segment in segments if task.optimizer.get_lr_multiplier(segment) == 10]
-    assert fast == [f"table_embedding_0/numbers/{part}" for part in "wvl"]
-    free = [s.name for s in segments if task.optimizer.is_exempt_from_decay(s) and len(s.shape) > 1]
-    assert free == ["members_1/r"]
-
-    given = FitComponents(None, SGD(0.5), None, Training(), (EarlyStopping(patience=1),))
-    chosen = TabularModelPreset().fill_unset_components(info, given._replace(training=Training(epochs=10)))
-    assert (chosen.optimizer, chosen.training.epochs, len(chosen.callbacks)) == (SGD(0.5), 10, 1)
-    free_choice = TabularModelPreset().fill_unset_components(info, given._replace(optimizer=None, callbacks=()))
-    assert free_choice.training.epochs == 25
-    assert len(free_choice.callbacks) == 1
-    many = TabularModelPreset().fill_unset_components(replace(info, train_counts=(10**6,)), given)
-    assert (many.training.epochs, many.training.batch_size) == (3, 512)
-    values = TabularModelPreset().fill_unset_components(
-        replace(info, train_counts=(10**6,), labels=None), given._replace(loss=MSE())
-    )
-    assert (values.training.epochs, values.training.batch_size) == (3, 256)
-    for classes, smoothing in ((2, 0.0), (3, 0.1)):
-        labels = LabelMap(tuple(range(classes)))
-        loss = TabularModelPreset().fill_unset_components(replace(info, labels=labels), given).loss
-        assert loss == MemberMean(SoftmaxCrossEntropy(label_smoothing=smoothing))
 
 
 def test_config_keys_override_the_preset() -> None:

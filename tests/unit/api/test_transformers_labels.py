@@ -13,6 +13,7 @@ from sparkdl.config import settings
 from sparkdl.config.choices import ModelConfig
 from sparkdl.nn.losses.standardized import unwrap_loss
 from tests.support.commands import require_success
+from tests.support.defaults import patch_options
 
 torch = pytest.importorskip("torch")
 
@@ -83,9 +84,7 @@ def test_a_released_run_keeps_its_tags_and_its_loss(module, labels, tmp_path, mo
     rows = pd.DataFrame({"x": X, "y": labels})
     options = {"label": "y", "checkpoints": tmp_path, "workers": 1}
     with monkeypatch.context() as patch:
-        patch.setattr(settings, "NEWEST_REVISION", 2)
-        for name in ("_labels", "_arguments"):
-            patch.setattr(f"sparkdl.api.torch.{name}.may_follow_module", lambda spec: False)
+        patch_options(patch, settings.RunOptions, reads_contents=False, imports_training_step=False)
         first = sparkdl.fit(rows, module(), epochs=1, **options)
     for epochs in (2, 3):
         model = sparkdl.fit(rows, module(), epochs=epochs, **options)

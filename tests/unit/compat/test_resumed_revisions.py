@@ -20,7 +20,7 @@ from tests.support.task_cases import CASES
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-ABSENT_SETTINGS = {"0.4.0": ("data.revision", "training.effort"), "0.5.0": ("data.revision",)}
+ABSENT_SETTINGS = {"0.4.0": ("run", "training.effort"), "0.5.0": ("run",)}
 
 
 def rewrite_settings(folder, release):
@@ -29,6 +29,7 @@ def rewrite_settings(folder, release):
         del stored["crc32"]
         for key in ABSENT_SETTINGS[release]:
             stored["about"].get("settings", stored["about"]).pop(key, None)
+        stored["about"].pop("resolved", None)
         path.write_bytes(encode_checksummed_json(stored, allow_nan=True))
 
 
@@ -80,17 +81,9 @@ def test_a_run_continues_repeatedly_but_only_on_the_same_rows(tmp_path, monkeypa
         run(rows[:-5], spec, tmp_path, 4)
 
 
-@pytest.mark.parametrize(
-    ("release", "value", "resumes"),
-    [
-        ("0.4.0", dt.timedelta(hours=1), True),
-        ("0.4.0", dt.time(1), True),
-        ("0.4.0", 1.5, False),
-        ("0.5.0", dt.timedelta(hours=1), False),
-    ],
-    ids=str,
-)
-def test_train_adds_no_column_that_the_checkpoints_release_could_not_read(tmp_path, capsys, release, value, resumes):
+@pytest.mark.parametrize("release", ABSENT_SETTINGS)
+@pytest.mark.parametrize("value", [dt.timedelta(hours=1), dt.time(1), 1.5], ids=str)
+def test_train_keeps_the_features_of_the_checkpoint(tmp_path, release, value):
     x = np.random.default_rng(0).normal(size=100)
     pd.DataFrame({"x": x, "wait": value, "y": 2 * x}).to_parquet(tmp_path / "rows.parquet")
     command = ["train", f"--data={tmp_path}/rows.parquet", "--label=y", f"--output={tmp_path}/model", "--overwrite"]
@@ -102,6 +95,5 @@ def test_train_adds_no_column_that_the_checkpoints_release_could_not_read(tmp_pa
 
     assert train(1, "--exclude=wait") == ("x",)
     rewrite_settings(tmp_path / "steps", release)
-    assert train(2) == train(3) == (("x",) if resumes else 2)
-    assert ("data.features" in capsys.readouterr().err) != resumes
+    assert train(2) == train(3) == ("x",)
     assert train(1, "--set=checkpoint.resume=never") == ("x", "wait")

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -14,6 +15,7 @@ from sparkdl.api.training.plan import plan_for_data
 from sparkdl.api.training.request import resolve_arguments, resolve_spec
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import describe_cluster
+from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.backends.base import TaskSlots
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.validation.statistics import ReferenceStatistics
@@ -45,6 +47,11 @@ def plan(rows, spec=CLASSIFIER, net=BERT, strategy=None, slots=8, freeze=(), **s
     request = replace(request, workers=slots, strategy=strategy or AllReduce())
     cluster = describe_cluster(request, request.strategy, slots, TaskSlots(slots))
     return plan_for_data(request, info, cluster)
+
+
+def plan_small_batches(*args, **options):
+    with mock.patch.object(AdapterRecipe, "_choose_batch_size", return_value=None):
+        return plan(*args, **options)
 
 
 def summarize(fit_spec):
@@ -118,10 +125,11 @@ def test_a_larger_batch_gets_a_higher_rate(spec):
 @pytest.mark.parametrize(
     ("spec", "net"), [(CLASSIFIER, BERT), (TAGGER, BERT), (ANSWERS, LLAMA)], ids=["classifier", "tagger", "answers"]
 )
-def test_a_batch_size_keeps_the_epochs_of_version_9(spec, net):
+def test_a_batch_size_keeps_the_epochs_of_small_batches(spec, net):
     """With fewer epochs, a released program that sets the batch size would train a worse model."""
-    specs = (spec | {"defaults_version": version} for version in (10, 9))
-    new, released = (plan(6000, each, net, training={"batch_size": 256}).fit_spec for each in specs)
+    new, released = (
+        each(6000, spec, net, training={"batch_size": 256}).fit_spec for each in (plan, plan_small_batches)
+    )
     assert isinstance(new.optimizer, Muon)
     assert new.training.epochs == released.training.epochs > 2
 
@@ -143,10 +151,9 @@ def test_a_batch_size_keeps_the_epochs_of_version_9(spec, net):
     ],
     ids=lambda options: "-".join(options),
 )
-def test_other_fits_stay_as_in_version_9(options):
+def test_other_fits_keep_small_batches(options):
     options = {"rows": 6000, "spec": CLASSIFIER} | options
-    released = options | {"spec": options["spec"] | {"defaults_version": 9}}
-    assert summarize(plan(**options).fit_spec) == summarize(plan(**released).fit_spec)
+    assert summarize(plan(**options).fit_spec) == summarize(plan_small_batches(**options).fit_spec)
 
 
 @pytest.mark.parametrize("options", [{"optimizer": {"lr": 1e-4}}, {"callbacks": [TimeBudget(20)]}], ids=["lr", "time"])
@@ -159,7 +166,7 @@ def test_a_setting_that_keeps_small_batches_is_logged(options):
 @pytest.mark.parametrize("rows", [6000, 300_000])
 def test_retraining_updates_with_the_rate_and_the_batch_size_of_adamw(rows):
     model = sparkdl.fit(ROWS[:16], BERT, TAGGER, epochs=1, workers=1)
-    new, released = (plan(rows, TAGGER | {"defaults_version": version}).fit_spec for version in (10, 9))
+    new, released = (each(rows, TAGGER).fit_spec for each in (plan, plan_small_batches))
     assert isinstance(new.optimizer, Muon)
     assert isinstance(released.optimizer, AdamW)
     refit = LastRefit.from_fit(new, model, ReferenceStatistics().to_json(), rows)

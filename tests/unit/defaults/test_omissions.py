@@ -30,7 +30,7 @@ def through_json(value):
     [
         (Training(), Training(10)),
         (Training(), replace(Training(), batch_size=32)),
-        (SPEC, replace(SPEC, defaults_version=2)),
+        (SPEC, replace(SPEC, statistics_budget_mb=256.0)),
         (SPEC, replace(SPEC, valid_fraction=0.0)),
         (SPEC, replace(SPEC, task="quantile")),
         (ModelAveraging(), ModelAveraging(8)),
@@ -48,8 +48,8 @@ def test_an_omitted_setting_differs_from_its_plain_default(omitted, explicit):
 
 
 def test_printed_settings_evaluate_to_equal_ones():
-    assert "defaults_version" not in repr(SPEC)
-    for each in (SPEC, replace(SPEC, task="quantile", defaults_version=2), Training(), Training(10)):
+    assert "statistics_budget_mb" not in repr(SPEC)
+    for each in (SPEC, replace(SPEC, task="quantile", statistics_budget_mb=256.0), Training(), Training(10)):
         assert eval(repr(each), {"DataSpec": DataSpec, "Training": Training, "Clip": Clip}) == each
 
 
@@ -65,7 +65,7 @@ def test_a_configuration_without_an_optimizer_differs_from_one_with_adam():
     "settings",
     [
         SPEC,
-        DataSpec(["a", "b"], ["y", "z"], task="regression", valid_fraction=0.0, defaults_version=2, numbers="quantile"),
+        DataSpec(["a", "b"], ["y", "z"], task="regression", valid_fraction=0.0, numbers="quantile"),
         DataSpec({"ids": ["a"]}, "y", task="quantile", columns={"a": Category(hash=50)}, missing=(), key="k"),
         Training(),
         Training(10, 32, clip=Clip(norm=1.0), augment=(Flip(), RandomCrop(2)), ema_decay=0.0),
@@ -82,8 +82,7 @@ def test_the_dict_form_round_trips_through_json(settings):
 @pytest.mark.parametrize(
     ("argument", "original", "lost"),
     [
-        ("spec", SPEC, "defaults_version=2"),
-        ("spec", replace(SPEC, defaults_version=7), "valid_fraction=0.0"),
+        ("spec", SPEC, "valid_fraction=0.0"),
         ("training", Training(epochs=1), "set: batch_size=32."),
     ],
 )
@@ -94,17 +93,11 @@ def test_a_copy_through_asdict_and_json_warns(argument, original, lost, as_objec
     assert lost in caplog.text
 
 
-def test_a_copy_from_an_earlier_release_warns(caplog):
-    copy = {key: value for key, value in through_json(asdict(SPEC)).items() if not key.startswith("_")}
-    sparkdl.fit(ROWS, MLP, DataSpec(**copy), workers=1)
-    assert "defaults_version=2" in caplog.text
-
-
 def test_faithful_copies_and_explicit_defaults_do_not_warn(caplog, tmp_path):
     assert DataSpec(**asdict(SPEC)) == SPEC
     assert Training(**asdict(Training())) == Training()
     training = replace(Training(), epochs=10, batch_size=32)
-    model = sparkdl.fit(ROWS, MLP, replace(SPEC, defaults_version=2), training=training, workers=1)
+    model = sparkdl.fit(ROWS, MLP, replace(SPEC, valid_fraction=0.0), training=training, workers=1)
     model.save(tmp_path / "model")
     stored = sparkdl.load(tmp_path / "model").data.spec
     assert stored == model.data.spec

@@ -15,7 +15,6 @@ from sparkdl.__main__ import main
 from sparkdl.config import from_dict
 from sparkdl.config.choices import ModelConfig
 from sparkdl.defaults import large_batch
-from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import ModelAveraging
 from sparkdl.versions import tomllib
@@ -60,7 +59,6 @@ def test_each_value_names_the_source_that_chose_it(model):
     assert settings["data.valid_fraction"] == (0.15, *TABULAR)
     assert settings["model.members"] == (4, *TABULAR)
     assert settings["optimizer.name"] == ("muon", "bagging on small tables", "sparkdl.apps.tabular.bagging")
-    assert settings["data.defaults_version"].value == NEWEST_VERSION
     assert settings["model.bags"][:2] == (1, "no bagging, because training.epochs limits the work")
     assert settings["training.seed"] == (0, "default", "")
     given = {key for key, setting in settings.items() if setting.source == "user"}
@@ -85,7 +83,6 @@ def test_fine_tuning_credits_the_stored_model(model, tmp_path):
     model.save(tmp_path / "first")
     tuned = sparkdl.fit(FEW, "tabular", SPEC, training=SHORT, weights=tmp_path / "first")
     assert tuned.settings["model.hidden"][:2] == (16, "stored model")
-    assert tuned.settings["data.defaults_version"].source == "stored model"
     assert_repeats(tuned, FEW, tmp_path)
 
 
@@ -127,7 +124,6 @@ def test_the_fit_of_each_task_repeats(name, tmp_path):
 @pytest.mark.quick_sample
 def test_a_fit_with_settings_repeats(arguments, tmp_path):
     trained = sparkdl.fit(FEW, spec=SPEC, **{"net": {"name": "tabular", "hidden": 8}, "training": SHORT} | arguments)
-    assert trained.settings.to_arguments()["spec"].defaults_version == NEWEST_VERSION
     assert_repeats(trained, FEW, tmp_path)
 
 
@@ -190,7 +186,7 @@ def test_a_forecaster_lists_its_series_instead_of_its_examples():
     case = CASES["forecasting"]
     settings = case.fit(case.make_rows(80, 0), training={"epochs": 1}).settings
     assert settings["timeseries.horizon"][:2] == (4, "user")
-    assert [key for key in settings if key.startswith("data.")] == ["data.defaults_version"]
+    assert not [key for key in settings if key.startswith("data.")]
 
 
 def build_with_login(classes, width, hf_token, url, login):

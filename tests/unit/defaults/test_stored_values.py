@@ -6,17 +6,11 @@ import numpy as np
 import pytest
 
 import sparkdl
-from sparkdl.apps.anomalies.defaults import DENOISING
-from sparkdl.apps.tabular import bagging
-from sparkdl.apps.tabular.defaults import TABULAR
 from sparkdl.apps.tabular.variants import Variant
-from sparkdl.defaults.components import PLAIN
-from sparkdl.defaults.holdout import HOLDOUT
-from sparkdl.defaults.local_steps import POLICIES
-from sparkdl.defaults.networks import NETWORKS
-from sparkdl.defaults.reading import READING
+from sparkdl.defaults import local_steps, networks
+from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError
-from tests.support.defaults import patch_default
+from tests.support.defaults import patch_default, patch_options
 from tests.support.task_cases import CASES
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -39,20 +33,27 @@ def fit(**arguments):
 
 
 def change_the_rules(monkeypatch):
-    patch_default(monkeypatch, PLAIN, lr=0.1, batch_size=8, epochs=1)
-    patch_default(monkeypatch, NETWORKS, lr=0.1, batch_factor=5, max_epochs=1, min_validated_rows=10)
-    patch_default(monkeypatch, TABULAR, is_tuned=False, adaptive_bins=False, categories={"category_dropout": 1.0})
-    patch_default(monkeypatch, bagging.BAGGING, variants=[Variant(lr=3)], uses_all_rows=False, muon={})
-    patch_default(monkeypatch, HOLDOUT, fraction=0.4)
-    patch_default(monkeypatch, POLICIES, min_period=5, max_rate_factor=1.0)
-    patch_default(monkeypatch, READING, stratifies_split=False)
-    patch_default(monkeypatch, DENOISING, lr=0.1, detects=False)
+    constants = {
+        "defaults.components.LR": 0.1,
+        "defaults.components.BATCH_SIZE": 8,
+        "defaults.components.EPOCHS": 1,
+        "apps.tabular.defaults.LR": 0.1,
+        "apps.tabular.defaults.FEW_ROWS": 10,
+        "apps.tabular.bagging.DEFAULT_VARIANTS": [Variant(lr=3)],
+        "apps.anomalies.defaults.LR": 0.1,
+    }
+    for name, value in constants.items():
+        monkeypatch.setattr(f"sparkdl.{name}", value)
+    monkeypatch.setattr("sparkdl.defaults.holdout.fill_validation.__defaults__", (0.4,))
+    patch_default(monkeypatch, networks, "NETWORKS", lr=0.1, batch_factor=5, max_epochs=1, min_validated_rows=10)
+    patch_default(monkeypatch, local_steps, "POLICY", min_period=5, max_rate_factor=1.0)
+    patch_options(monkeypatch, ReadingOptions, stratifies_split=False)
 
 
 @pytest.mark.parametrize("name", FITS)
 @pytest.mark.quick_sample
 def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
-    patch_default(monkeypatch, NETWORKS, max_epochs=4)
+    patch_default(monkeypatch, networks, "NETWORKS", max_epochs=4)
     checkpoints = sparkdl.CheckpointPlan(tmp_path, keep_last=100)
     whole = fit(checkpoints=checkpoints, **FITS[name])
     for folder in sorted(tmp_path.glob("step-*"))[2:]:

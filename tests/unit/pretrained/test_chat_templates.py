@@ -76,7 +76,7 @@ def spell(chats, messages):
 
 
 def test_the_encoding_of_0_7_splits_the_whole_chat_and_passes_no_tools():
-    chats = replace(make_format(TOOLS, "space before each text"), is_legacy=True)
+    chats = replace(make_format(TOOLS, "space before each text"), reads_whole_text=True)
     assert spell(chats, make_chat("a", "b")) == " Tools:Texts:<user>\na</s> <assistant>\n[ b</s>]"
 
 

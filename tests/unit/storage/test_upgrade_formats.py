@@ -2,9 +2,10 @@
 
 import pytest
 
+import sparkdl
 from sparkdl.config import from_dict, load
 from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.storage.upgrade import check_format_version, upgrade_key, upgrade_keys
+from sparkdl.storage.upgrade import check_format_version, upgrade
 
 DATA = {"train": "rows.csv", "features": ["x"], "label": "y"}
 
@@ -22,9 +23,18 @@ def test_newer_or_invalid_format_version_is_rejected(version):
 
 def test_stored_keys_get_their_current_names():
     stored = {"evaluation": {"share": 0.1, "metric": "auc"}, "data": {"share": 2}, "share": 3}
-    assert upgrade_keys(stored) == stored | {"evaluation": {"holdout_fraction": 0.1, "metric": "auc"}}
-    assert upgrade_key("strategy.few_slots") == "strategy.on_insufficient_slots"
-    assert upgrade_key("data.share") == "data.share"
+    assert upgrade("config", stored) == stored | {"evaluation": {"holdout_fraction": 0.1, "metric": "auc"}}
+    settings = upgrade("journal", {"strategy.few_slots": "run", "data.share": 2})
+    assert (settings["strategy.on_insufficient_slots"], settings["data.share"]) == ("run", 2)
+
+
+@pytest.mark.parametrize(("version", "is_today"), [(10, True), (2, False)])
+def test_a_configuration_with_a_version_keeps_only_its_reading(version, is_today, caplog):
+    rows = {"x": [-2.0, -1.0, 1.0, 2.0], "y": [0, 0, 1, 1]}
+    model = sparkdl.fit(rows, "mlp", {"features": ["x"], "label": "y", "defaults_version": version}, epochs=1)
+    assert model.data.spec.reading.stratifies_split == is_today
+    assert ("selects only how rows are read" in caplog.text) != is_today
+    assert model.settings["optimizer.name"].value == "muon"
 
 
 def test_an_old_key_in_a_configuration_is_unknown():

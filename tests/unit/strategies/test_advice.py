@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from sparkdl import DataSpec, Training, optim
+from sparkdl import Training, optim
 from sparkdl.backends import TaskSlots
-from sparkdl.defaults.local_steps import choose_policy
+from sparkdl.defaults.local_steps import LocalStepPolicy
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies._advice import TIMED_STEPS, CommunicationMonitor, JobOverheadMonitor, advise_on_local_steps
 from sparkdl.train import TrainState
@@ -17,7 +17,7 @@ from sparkdl.train.profiling.usage import ResourceUsageByRank
 
 def describe_fit(**training):
     """Describe a fit of 3,000 updates, for which four replicas get a period of 8."""
-    policy = choose_policy(DataSpec("x", "y", defaults_version=6))
+    policy = LocalStepPolicy(derives_options=True)
     fields = {"optimizer": optim.Adam(), "has_default_optimizer": False, "sparse_embeddings": None}
     return SimpleNamespace(training=Training(**training), total_steps=3000, local_steps=policy, **fields)
 

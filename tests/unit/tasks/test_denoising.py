@@ -14,6 +14,7 @@ from sparkdl.apps.anomalies.metrics import RANKINGS
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Input, Inputs
+from sparkdl.tasks.registry import TASKS
 from sparkdl.tuning import distill, ensemble
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -175,19 +176,23 @@ def test_a_group_of_anomalies_among_the_training_rows_is_found():
     assert (scores[:25, None] > scores[25:]).mean() > 0.85
 
 
-@pytest.mark.parametrize(("version", "detects"), [(3, True), (4, False), (5, True)])
+@pytest.mark.parametrize("detects", [True, False])
 @long
-def test_a_resumed_or_fine_tuned_detector_keeps_its_method(version, detects, tmp_path):
+def test_a_resumed_or_fine_tuned_detector_keeps_its_method(detects, tmp_path, monkeypatch):
     def fit(epochs, spec, **options):
         return sparkdl.fit(
             LATER, {"name": "anomaly", "hidden": 8}, spec, training={"epochs": epochs}, workers=1, **options
         )
 
     plan = sparkdl.CheckpointPlan(str(tmp_path / "checkpoints"))
-    first = fit(1, DataSpec("size", defaults_version=version), checkpoints=plan)
-    resumed = fit(2, DataSpec("size", defaults_version=version), checkpoints=plan)
+    task = type(TASKS["anomaly"])
+    complete = task._complete_model
+    with monkeypatch.context() as patch:
+        patch.setattr(task, "_complete_model", lambda self, net, _, share: complete(self, net, detects, share))
+        first = fit(1, DataSpec("size"), checkpoints=plan)
+    resumed = fit(2, DataSpec("size"), checkpoints=plan)
     first.save(tmp_path / "model")
-    tuned = fit(1, DataSpec("size"), weights=tmp_path / "model", strategy="model_averaging")  # which records version 3
+    tuned = fit(1, DataSpec("size"), weights=tmp_path / "model", strategy="model_averaging")
     assert [each.model.loss.detects for each in (first, resumed, tuned)] == [detects] * 3
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -82,7 +82,7 @@ class PlainRecipe(Recipe):
 
     def follows_network_rules(self, training: Training, spec: DataSpec, is_warm_start: bool) -> bool:
         has_own_rules = any(kind.is_fine_tuned for kind in select_pretrained(spec.columns).values())
-        return not has_own_rules and networks.is_followed(training, spec, self.name is not None, is_warm_start)
+        return not has_own_rules and networks.is_followed(training, self.name is not None, is_warm_start)
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         if not list_finetuned_encoders(info):
@@ -95,7 +95,7 @@ class PlainRecipe(Recipe):
             return lambda shape, _: self.net(shape, target[2])
         if self.name in PIXEL_NETWORKS and len(target) == 2 and not info.classes:
             return lambda shape, _: Sequential([self.net(shape, 1), Reshape(shape[:2])])
-        if self.name in SEQUENCE_NETWORKS and networks.NETWORKS.select(info.spec).skips_padding:
+        if self.name in SEQUENCE_NETWORKS and info.spec.reading.skips_padding:
             config = getattr(self.net, "__self__", ModelConfig(self.name))
             # A file of weights does not say whether its network was masked.
             has_bare_weights = origin.is_warm_start and origin.data is None
@@ -110,6 +110,7 @@ class PlainRecipe(Recipe):
     ) -> Choice:
         choice = follow(self)
         is_followed = self.follows_network_rules(constraints.given.training, info.spec, origin.is_warm_start)
+        is_followed &= constraints.suits_large_batches
         if is_followed:
             shrinks = networks.shrinks_outputs(info, constraints, origin.is_warm_start)
             choice = choice._replace(finisher=NetworkFinisher(shrinks))
@@ -124,6 +125,12 @@ class NetworkFinisher(Finisher):
     """
 
     shrinks: bool
+
+    def export_values(self) -> dict[str, Any]:
+        return {"shrinks": self.shrinks}
+
+    def restore_values(self, values: Mapping[str, Any]) -> Finisher:
+        return replace(self, shrinks=values.get("shrinks", self.shrinks))
 
     def describe(self) -> list[str]:
         return ["then a check for overfitting"] if self.shrinks else []

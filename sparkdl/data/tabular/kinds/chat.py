@@ -83,6 +83,8 @@ class Chat(PretrainedKind):
     seed: int = field(default=0, metadata=NATURAL)
     joined: tuple[str, ...] = ()
     prompt_format: Literal["auto", "text", "chat"] = "auto"
+    # Whether the answers of a stored model keep the markup that the template puts before them.
+    _keeps_markup: bool = field(default=False, kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
 
     modality = "chat"
     _tuned_dtype = "int32"
@@ -107,12 +109,12 @@ class Chat(PretrainedKind):
         :meta private:
         """
         chat_format = self._get_chat_format()
-        markup = "" if self._release else chat_format.find_answer_markup()
+        markup = "" if self._keeps_markup else chat_format.find_answer_markup()
         return [chat_format.decode(ids).removeprefix(markup) for ids in answers]
 
     def _get_chat_format(self) -> ChatFormat:
         is_verbatim = self.prompt_format == "text"
-        return replace(self.get_encoder().chat_format, is_verbatim=is_verbatim, is_legacy=self.is_legacy)
+        return replace(self.get_encoder().chat_format, is_verbatim=is_verbatim, reads_whole_text=self._reads_whole_text)
 
     def _is_verbatim(self, name: str, value: Any, has_label: bool = True) -> bool:
         """Return whether a row's strings are read as plain text, even if they look like literals of chat messages."""

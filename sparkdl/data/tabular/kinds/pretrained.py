@@ -54,8 +54,10 @@ class PretrainedKind(VariableLengthKind):
     revision: str = ""
     head: bool = field(default=False, kw_only=True)
     lora_rank: int = field(default=0, kw_only=True, metadata=NATURAL)
-    # The earlier release whose reading a stored language model or tagger keeps.
-    _release: str = field(default="", kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
+    # Whether a stored language model or tagger finds its answers or words in the tokens of the whole text.
+    _reads_whole_text: bool = field(
+        default=False, kw_only=True, repr=False, compare=False, metadata={"is_derived": True}
+    )
 
     modality = "text"  # of the encoders that the kind takes
     _tuned_dtype = "uint8"  # of the stored inputs of a fine-tuned encoder
@@ -84,14 +86,6 @@ class PretrainedKind(VariableLengthKind):
     @property
     def token_bytes(self) -> int:
         return np.dtype(self._tuned_dtype).itemsize if self.is_fine_tuned and self.modality != "image" else 0
-
-    @property
-    def is_legacy(self) -> bool:
-        """Whether the model was trained by sparkdl 0.7.0, so that the column is read by that release's rules.
-
-        :meta private:
-        """
-        return self._release == "0.7.0"
 
     @property
     def is_loaded(self) -> bool:

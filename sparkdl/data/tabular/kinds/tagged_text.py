@@ -75,8 +75,8 @@ class TaggedText(Text):
 
     def split_texts(self, values: Iterable[Any]) -> Iterator[TokenizedWords]:
         """Tokenize each string or list of words. A value that is neither has no words."""
-        if self.is_legacy:
-            return map(self.get_tokenizer().split_legacy_words, (value or "" for value in values))
+        if self._reads_whole_text:
+            return map(self.get_tokenizer().split_by_tokenizer, (value or "" for value in values))
         return map(self.get_tokenizer().split_words, map(read_words, values))
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:

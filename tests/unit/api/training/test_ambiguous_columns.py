@@ -99,15 +99,16 @@ def test_a_second_reading_is_used_only_where_it_adds_something(model):
     assert model.data.spec.ambiguous == tuple(FEATURES)
     assert list_inputs(model) == INPUTS
     rows = ROWS[["size", "y"]].assign(zip=[f"{code:05}" for code in CODES])
-    new, old = (fit(rows, spec={"valid_fraction": 0.2, "defaults_version": version}) for version in (5, 4))
+    new = fit(rows, spec={"valid_fraction": 0.2})
+    old = fit(rows, spec={"valid_fraction": 0.2, "columns": new.data.preprocess.column_kinds})
     assert (new.data.spec.ambiguous, old.data.spec.ambiguous) == (("size", "zip"), ())
     np.testing.assert_array_equal(new.params, old.params)
 
 
 @pytest.mark.long
-def test_declared_kinds_and_earlier_defaults_keep_one_reading():
+def test_declared_kinds_keep_one_reading():
     rows = ROWS[["customer", "y"]]
-    for spec in ({"columns": {"customer": "number"}}, {"text": ["customer"]}, {"defaults_version": 4}):
+    for spec in ({"columns": {"customer": "number"}}, {"text": ["customer"]}):
         assert list_inputs(fit(rows, spec=spec)) == ["customer"]
     assert list_inputs(fit(rows, strategy="gossip", workers=2)) == INPUTS[:2]
 
@@ -162,7 +163,7 @@ def test_fine_tuning_keeps_the_inputs_and_adds_new_codes(model, tmp_path):
     old, new = (each.data.preprocess.features[1].vocabulary.values.to_pylist() for each in (model, tuned))
     assert new[:30] == old
     assert sorted(new[30:]) == [str(code) for code in range(17880, 17890)]
-    fit(ROWS, spec={"defaults_version": 4}).save(tmp_path / "old")
+    fit(ROWS, spec={"columns": model.data.preprocess.column_kinds}).save(tmp_path / "old")
     assert list_inputs(fit(ROWS, weights=tmp_path / "old")) == FEATURES
     with pytest.raises(ConfigError, match=r"data\.ambiguous names 'day'"):
         fit(ROWS, spec={"ambiguous": ["day"]}, weights=tmp_path / "old")
@@ -213,7 +214,7 @@ def test_train_guesses_codes_only_where_the_other_settings_allow(tmp_path, monke
         return sparkdl.load(tmp_path / output).data.spec.ambiguous
 
     assert train("new") == ("customer",)
-    assert train("old", "data.defaults_version=4", "data.columns.size=number") == ()
+    assert train("old", "data.ambiguous=[]", "data.columns.size=number") == ()
     assert train("tuned", f"model.weights={tmp_path / 'old'}") == ()
     assert train("fewer", 'data.features=["size"]') == ()
     assert train("declared", "data.columns.customer=category") == ()

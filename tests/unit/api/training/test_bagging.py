@@ -79,23 +79,16 @@ def test_the_default_has_five_networks_and_keeps_them_when_resumed_with_more_epo
     assert "the first of the model's 5 networks beats the baseline" in str(model.verdict)
 
 
-VERSION_5 = {"features": ["a", "city"], "label": "y", "defaults_version": 5}
-
-
 @pytest.mark.parametrize(
     "arguments",
     [
         {"training": {"epochs": 1}},
-        {"training": {"batch_size": 256}, "spec": VERSION_5},
-        {"optimizer": {"lr": 0.01}, "spec": VERSION_5},
         {"net": {"name": "tabular", "bags": 1}},
-        {"net": {"name": "tabular", "hidden": 8}, "spec": VERSION_5},
         {"callbacks": [TimeBudget(60)]},
-        {"spec": sparkdl.DataSpec(["a", "city"], "y", defaults_version=3)},
     ],
     ids=str,
 )
-def test_a_fit_with_a_budget_or_with_settings_under_earlier_rules_has_one_network(arguments):
+def test_a_fit_with_a_budget_has_one_network(arguments):
     assert plan_bags(make_rows(500), **arguments) == 1
 
 

@@ -15,6 +15,7 @@ from sparkdl.config.sections import DataConfig
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.storage.upgrade import upgrade
 from sparkdl.versions import tomllib
 from tests.support.layouts import write_files, write_table
 
@@ -139,7 +140,7 @@ def test_the_content_of_lists_decides_their_kind(lists, kind):
 
 
 def test_a_run_of_an_earlier_release_keeps_its_choices():
-    given = Selection().keep_to({"data.revision": 2})._asdict()
+    given = Selection().resume(upgrade("journal", {"data.revision": 2}))._asdict()
     assert infer({"x": pad(TOKENS)}, **given).network == "mlp"
     assert infer({"x": [[0.5] * (40 * n) for n in LENGTHS]}, **given).features["x"]["length"] == 200
     assert infer({"x": DIGITS}, **given).options["standardize"]

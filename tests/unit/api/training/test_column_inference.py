@@ -92,7 +92,7 @@ def test_models_that_read_identifiers_as_numbers_warn_and_stay_so(tmp_path, capl
     rows = {"user_id": np.arange(60) % 7, "x": AMOUNTS}
     assert fit(rows, [nn.Dense(2)]).data.shape == (2,)
     assert "'user_id' is named like an identifier" in caplog.text
-    fit(rows, defaults_version=2).save(tmp_path / "m")
+    fit(rows, columns={"user_id": "number"}).save(tmp_path / "m")
     assert fit(rows, weights=tmp_path / "m").data.shape == (2,)
 
 
@@ -196,9 +196,8 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
         fit(data, features=["c", "kind"], weights=tmp_path / "m", columns={"c": more})
 
 
-def test_listed_text_and_earlier_defaults_keep_categories():
-    for options in ({"text": ["c"]}, {"defaults_version": 2}):
-        assert read_encoder({"c": GERMAN}, **options).column_kinds == {"c": Category()}
+def test_listed_text_keeps_categories():
+    assert read_encoder({"c": GERMAN}, text=["c"]).column_kinds == {"c": Category()}
 
 
 def test_only_columns_named_like_dates_are_called_spreadsheet_dates(caplog):

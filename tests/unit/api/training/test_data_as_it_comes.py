@@ -128,14 +128,14 @@ def test_one_very_long_row_gets_a_warning_or_is_refused(caplog):
         fit(pd.DataFrame({"x": [*lists, [0.5] * 100_001], "y": Y[:40]}), LSTM, label="y")
 
 
-@pytest.mark.parametrize("version", [8, 9])
-def test_the_command_fine_tunes_a_model_of_pixels_with_its_scaling(version, tmp_path):
+@pytest.mark.parametrize("standardizes", [True, False])
+def test_the_command_fine_tunes_a_model_of_pixels_with_its_scaling(standardizes, tmp_path):
     options = ("--data", ROOT / "data/digits/test.parquet", "--label", "label", "--set", "training.epochs=1")
     options += ("--set", "training.backend=threads")
-    require_success("train", *options, "--set", f"data.defaults_version={version}", "--output", tmp_path / "a")
+    require_success("train", *options, *["--set", "data.standardize=true"] * standardizes, "--output", tmp_path / "a")
     require_success("train", *options, "--set", f"model.weights={tmp_path}/a", "--output", tmp_path / "b")
     first, second = (sparkdl.load(tmp_path / name).data for name in "ab")
-    assert first.spec.standardize == (version == 8)
+    assert first.spec.standardize == standardizes
     np.testing.assert_array_equal(second.preprocess.std, first.preprocess.std)
 
 

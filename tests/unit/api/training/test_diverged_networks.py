@@ -8,7 +8,6 @@ import sparkdl
 from sparkdl.apps.tabular import bagging, networks
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.nn.bags import count_bags, name_bag_parameter
-from tests.support.defaults import patch_default
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -53,7 +52,7 @@ class SpoilWeights(sparkdl.Callback):
 )
 @pytest.mark.quick_sample
 def test_bagging_replaces_a_diverged_network(variant, scale, monkeypatch, caplog):
-    patch_default(monkeypatch, bagging.BAGGING, variants=(Variant(), variant, Variant()))
+    monkeypatch.setattr(bagging, "DEFAULT_VARIANTS", (Variant(), variant, Variant()))
     model = fit(scale)
     assert_is_whole_and_accurate(model, scale)
     assert count_distinct_networks(model) == 3

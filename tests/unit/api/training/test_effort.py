@@ -128,13 +128,6 @@ def test_a_variant_scales_the_hyperparameters_and_keeps_the_parameters():
     assert varied.model.layout.shapes() == task.model.layout.shapes()
 
 
-def test_earlier_defaults_have_equal_networks_without_periodic_embeddings():
-    planned = plan(spec=replace(SPEC, defaults_version=5))
-    assert planned.finisher.variants == [Variant()]
-    assert not planned.fit_spec.model.net.layers[0].frequency_scale
-    assert planned.fit_spec.optimizer.iterations == 5
-
-
 def test_greedy_selection_combines_opposite_errors_and_skips_a_diverged_candidate():
     errors = np.array([np.nan, 1.0, -2.0, 1.5])
     assert select_greedily(lambda picks: abs(errors[picks].mean()), 4, 3) == [1, 2, 1]
@@ -232,20 +225,21 @@ def test_the_best_model_is_saved_and_fine_tuned(best, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("weights", ["model", "model/weights.safetensors"])
-@pytest.mark.parametrize(("version", "rows"), [(5, 500), (7, 100), (7, 500)])
-def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(version, rows, weights, tmp_path):
-    model = fit(make_rows(rows), spec=replace(SPEC, defaults_version=version), effort="fast")
+@pytest.mark.parametrize(("scale", "rows"), [(0.0, 500), (None, 100), (None, 500)])
+def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(scale, rows, weights, tmp_path):
+    net = {"name": "tabular"} | ({} if scale is None else {"frequency_scale": scale})
+    model = fit(make_rows(rows), net=net, effort="fast")
     model.save(tmp_path / "model")
     tasks = []
     tuned = fit(
-        make_rows(100 if (version, rows) == (7, 500) else 600),
+        make_rows(100 if (scale, rows) == (None, 500) else 600),
         weights=tmp_path / weights,
         effort="default",
         on_start=tasks.append,
     )
-    assert ("table_embedding_*/numbers/f" in tasks[0].optimizer.exclude) == ((version, rows) == (7, 500))
+    assert ("table_embedding_*/numbers/f" in tasks[0].optimizer.exclude) == ((scale, rows) == (None, 500))
     assert tuned.model.layout.shapes() == model.model.layout.shapes()
-    assert ("table_embedding_0/numbers/f" in tuned.model.layout.shapes()) == ((version, rows) == (7, 500))
+    assert ("table_embedding_0/numbers/f" in tuned.model.layout.shapes()) == ((scale, rows) == (None, 500))
 
 
 @pytest.mark.long

@@ -158,7 +158,7 @@ def test_many_copies_of_few_distinct_rows_keep_their_probabilities():
 
 @pytest.mark.parametrize(
     "options",
-    [{"optimizer": "adam"}, {"training": {"recipe": False}}, {"spec": replace(SPEC, defaults_version=8)}],
+    [{"optimizer": "adam"}, {"training": {"recipe": False}}],
     ids=str,
 )
 def test_other_fits_keep_the_weights_of_their_last_step(options):

@@ -22,7 +22,6 @@ from sparkdl.api.training.workload import measure_workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.compress import TopK
 from sparkdl.config import from_dict
-from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Gossip, ModelParallel, ParameterServer, TreeAggregate
 from sparkdl.train import TimeBudget
@@ -125,7 +124,6 @@ def test_table_batch_size_grows_with_the_rows(rows, batch_size):
         ({"training": {"ema_decay": 0.0}}, 0.0),
         ({"strategy": "gossip"}, 0.98),
         ({"strategy": "parameter_server"}, None),
-        ({"strategy": "parameter_server", "spec": {"defaults_version": 4}}, None),
     ],
 )
 def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, decay):
@@ -135,8 +133,6 @@ def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, d
 @pytest.mark.parametrize(
     "setting",
     [
-        {"spec": {"defaults_version": 2}},
-        {"spec": {"defaults_version": 3}},
         {"optimizer": {"lr": 0.003}},
         {"optimizer": "adamw"},
         {"schedule": "cosine"},
@@ -208,12 +204,6 @@ def test_a_setting_changes_only_what_it_names_and_a_budget_also_bagging(setting,
     assert (planned.fit_spec.training.ema_decay, planned.finisher.networks) == (0.99, bags)
     is_side_effect = bags == 1 and "net" not in setting
     assert ["training one network" in message for _, message in planned.departures] == [True] * is_side_effect
-    stored = plan("table", 30_000, 2, spec={"defaults_version": 5}, **setting)
-    assert (type(stored.fit_spec.optimizer), stored.fit_spec.training.ema_decay, stored.finisher.networks) == (
-        optim.AdamW,
-        None,
-        1,
-    )
 
 
 def test_keys_of_the_optimizer_apply_to_muon():
@@ -341,16 +331,6 @@ def fit_table(**arguments):
     return model, type(tasks[0].optimizer)
 
 
-def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_path):
-    new, optimizer = fit_table(training={"epochs": 1})
-    assert (new.data.spec.defaults_version, optimizer) == (NEWEST_VERSION, optim.Muon)
-    old, _ = fit_table(spec={"defaults_version": 2}, training={"epochs": 1}, checkpoints=tmp_path / "checkpoints")
-    old.save(tmp_path / "model")
-    for start in ({"checkpoints": tmp_path / "checkpoints"}, {"weights": tmp_path / "model"}):
-        model, optimizer = fit_table(training={"epochs": 2}, **start)
-        assert (model.data.spec.defaults_version, optimizer) == (2, optim.AdamW)
-
-
 @pytest.mark.long
 def test_warm_start_keeps_the_categories_that_the_new_rows_lack(few_rows_are_many, tmp_path):
     first, _ = fit_table(training={"epochs": 1})
@@ -367,7 +347,7 @@ def test_warm_start_keeps_the_categories_that_the_new_rows_lack(few_rows_are_man
 
 @pytest.mark.parametrize("strategy", [ModelParallel(), AllReduce(sync_batch_norm=True)], ids=["pipeline", "sync"])
 def test_default_microbatch_size_yields_to_the_strategy(strategy):
-    training = plan("batch_norm", 10**6, 2, strategy=strategy, spec={"defaults_version": 4}).fit_spec.training
+    training = plan("batch_norm", 10**6, 2, strategy=strategy, training={"recipe": False}).fit_spec.training
     assert (training.batch_size, training.microbatch_size) == (4096, None)
 
 
@@ -377,12 +357,12 @@ def test_scale_lr_keeps_every_slot_so_that_a_checkpoint_keeps_its_rate():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("stored_version", [None, 2])
-def test_plan_command_agrees_with_fit(stored_version, few_rows_are_many, tmp_path, caplog):
+@pytest.mark.parametrize("fine_tunes", [False, True])
+def test_plan_command_agrees_with_fit(fine_tunes, few_rows_are_many, tmp_path, caplog):
     pq.write_table(TABLE, tmp_path / "rows.parquet")
     model = {"name": "tabular"}
-    if stored_version:
-        fit_table(spec={"defaults_version": stored_version}, training={"epochs": 1})[0].save(tmp_path / "model")
+    if fine_tunes:
+        fit_table(training={"epochs": 1})[0].save(tmp_path / "model")
         model["weights"] = str(tmp_path / "model")
     data = {"train": str(tmp_path / "rows.parquet"), "features": ["a", "b"], "label": "y"}
     config = from_dict({"data": data, "model": model, "training": {"backend": "threads", "epochs": 1}})
@@ -391,7 +371,7 @@ def test_plan_command_agrees_with_fit(stored_version, few_rows_are_many, tmp_pat
     result = sparkdl.plan(config, workers=[1])
     assert "gossip" in str(result)  # although it rejects the default weight averaging
     summary = result.fit_summary
-    assert ("AdamW" if stored_version else "Muon") in summary
+    assert "Muon" in summary
     assert summary in caplog.messages
 
 

@@ -19,12 +19,11 @@ from sparkdl.api.training.sample import read_weighted_rows
 from sparkdl.data import Number
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.stats import dataset, quantiles
-from sparkdl.defaults.versions import NEWEST_VERSION
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 SAMPLE_ROWS = 800
-SPEC = DataSpec(["heat", "load", "day"], "y", task="regression", defaults_version=NEWEST_VERSION)
+SPEC = DataSpec(["heat", "load", "day"], "y", task="regression")
 BINNED = replace(SPEC, numbers=Number(scale="bins", bins=8))
 CHANGES = ("repeated", "keyed", "weighted")
 TABULAR = {"name": "tabular", "bags": 1, "members": 1, "hidden": 32}

@@ -24,11 +24,9 @@ from sparkdl.data.info import get_statistics
 from sparkdl.data.tabular.category_dropout import CategoryDropout
 from sparkdl.data.tabular.target_statistics import COUNT_SCALE
 from sparkdl.defaults import holdout
-from sparkdl.defaults.columns import ENCODINGS
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import scale_to_large_batches
 from sparkdl.errors import ConfigError
-from tests.support.defaults import patch_default
 from tests.support.lakes import Nights
 from tests.support.scoring import predict_with_onnx
 
@@ -47,7 +45,7 @@ TINY = ONE_BAG | {"members": 1, "hidden": 8, "dim": 2}
 @pytest.fixture(scope="module", autouse=True)
 def _count_few_rows_as_many():
     with pytest.MonkeyPatch.context() as patch:
-        patch_default(patch, ENCODINGS, large_table_rows=5000)
+        patch.setattr("sparkdl.defaults.columns.LARGE_TABLE_ROWS", 5000)
         patch.setattr(_statistic_groups, "MIN_PROBES", 1000)
         yield
 
@@ -114,7 +112,7 @@ def model():
 @pytest.mark.long
 def test_the_combinations_that_predict_the_label_are_chosen(model):
     assert set(list_groups(model.data)[:2]) == {"site x when by 1 d", "site x line x when by 1 h of the day"}
-    assert measure(model, NEW) < 0.5 * measure(fit(ROWS, {"defaults_version": 6}), NEW)
+    assert measure(model, NEW) < 0.5 * measure(fit(ROWS, {"target_statistics": False}), NEW)
 
 
 def test_a_row_reads_the_rows_of_its_day_and_site(model):
@@ -146,7 +144,7 @@ def test_training_marks_some_rows_as_later_and_hides_their_periods_and_their_sea
 
 
 def test_without_the_mark_training_hides_the_periods_and_the_date_of_a_quarter_of_the_rows(monkeypatch):
-    patch_default(monkeypatch, ENCODINGS, min_marked_rows=np.inf)
+    monkeypatch.setattr("sparkdl.api.training.later_rows.MIN_ROWS", np.inf)
     model = fit_inputs(ROWS)
     x = encode(model, NEW)
     changed = x.copy()
@@ -300,7 +298,7 @@ def test_a_small_model_with_dropout_is_fine_tuned_on_many_rows(monkeypatch, tmp_
     spec = {"features": FEATURES[1:], "task": "classification"}
     small = fit(rows[:600], spec, training=BRIEF)
     small.save(tmp_path / "model")
-    patch_default(monkeypatch, tabular.TABULAR, growth_rows=800)
+    monkeypatch.setattr(tabular, "GROWTH_ROWS", 800)
     assert fit(rows, spec, training=BRIEF).model.net != small.model.net
     assert fit(rows, spec, training=BRIEF, weights=tmp_path / "model").model.net == small.model.net
 
@@ -310,7 +308,7 @@ def test_the_validation_share_is_capped_also_in_a_resumed_fit(monkeypatch, tmp_p
         def epoch_end(self, run, logs):
             run.stop("interrupted")
 
-    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=250)
+    monkeypatch.setattr(holdout, "MAX_ROWS", 250)
     rows = ROWS[:6000]
     options = {"net": TINY, "training": ONE_STEP | {"epochs": 2}}
     whole = fit(rows, **options)
@@ -324,7 +322,7 @@ def test_the_validation_share_is_capped_also_in_a_resumed_fit(monkeypatch, tmp_p
     "spec", [{"valid_fraction": 0.15}, {"defaults_version": 6}, {"key": "when"}, {"handle_invalid": "skip"}], ids=str
 )
 def test_a_share_that_is_set_or_whose_rows_cannot_be_counted_is_not_capped(spec, monkeypatch):
-    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=10)
+    monkeypatch.setattr(holdout, "MAX_ROWS", 10)
     assert read(ROWS[:200], spec).spec.valid_fraction == 0.15
 
 
@@ -340,7 +338,7 @@ def test_retraining_keeps_only_statistics_that_later_rows_find(tmp_path):
 
 
 def test_spark_chooses_the_same_statistics_and_split(spark, monkeypatch):
-    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=1200)
+    monkeypatch.setattr(holdout, "MAX_ROWS", 1200)
     df = spark.createDataFrame(ROWS).selectExpr("cast(`when` AS timestamp_ntz) `when`", "site", "line", "noise", "y")
     on_spark, local = (fit(rows, workers=2, training=BRIEF) for rows in (df, ROWS))
     assert on_spark.data.spec.valid_fraction == 0.1

@@ -1,19 +1,13 @@
 """What a look-alike of a guess trains, at each entry point. test_guess_rules.py has the choices for many more."""
 
-import json
-
 import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.api.autoconfig.probes import probe_readings
-from sparkdl.defaults.columns import ENCODINGS
 from sparkdl.ml import NeuralNetworkRegressor
-from sparkdl.storage.records import encode_checksummed_json
-from tests.support.defaults import patch_default
 from tests.support.guesses.choices import describe_choices
 from tests.support.guesses.rules import INPUTS
 from tests.support.layouts import write_files
@@ -79,32 +73,6 @@ def test_copies_of_rows_and_the_lengths_of_lists_are_no_evidence():
     for labels in (rng.integers(0, 2, 100).tolist(), [len(row) > 7 for row in rows]):
         as_ids, as_amounts, count = probe_readings(rows * 5, [pa.chunked_array([labels * 5])])
         assert (max(as_ids, as_amounts) < 0.15, count) == (True, 100)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", [AMOUNTS, SERVICES, PAIRS, BASKETS])
-def test_a_run_and_a_model_of_the_previous_release_keep_their_guess(name, tmp_path):
-    rows = make_rows(name)
-    with pytest.MonkeyPatch.context() as patch:
-        patch_default(patch, ENCODINGS, trusts_guesses=True)
-        earlier = fit(rows, checkpoints=tmp_path / "steps")
-    assert summarize(earlier) != summarize(fit(rows))
-    for path in tmp_path.glob("steps/step-*/state.json"):
-        stored = json.loads(path.read_text())
-        del stored["crc32"]
-        stored["about"]["settings"]["data.revision"] = 3
-        path.write_bytes(encode_checksummed_json(stored, allow_nan=True))
-    resumed = fit(rows, epochs=2, checkpoints=tmp_path / "steps")
-    assert (summarize(resumed), len(resumed.history)) == (summarize(earlier), 2)
-
-    fit(rows, spec={"defaults_version": 9}).save(tmp_path / "earlier")
-    pq.write_table(rows, tmp_path / "rows.parquet")
-    command = ["train", f"--data={tmp_path}/rows.parquet", "--label=y", "--set=training.epochs=1", "--overwrite"]
-    command += [f"--output={tmp_path}/model", "--set=training.backend=threads"]
-    assert main([*command, f"--set=model.weights={tmp_path}/earlier"]) == 0
-    assert summarize(sparkdl.load(tmp_path / "model")) == summarize(earlier)
-    assert main(command) == 0
-    assert summarize(sparkdl.load(tmp_path / "model")) == summarize(fit(rows))
 
 
 def test_spark_and_the_estimators_check_the_guesses(spark):

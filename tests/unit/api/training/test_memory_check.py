@@ -98,7 +98,7 @@ class Wide(LocalBackend):
         return TaskSlots(self.count, within="process")
 
 
-def start_language_model(monkeypatch, memory, slots, version=10):
+def start_language_model(monkeypatch, memory, slots, **options):
     """Start a default fit that uses as many slots as its batches allow, and return its description."""
 
     def choose_most(cluster, task, workload):
@@ -110,9 +110,9 @@ def start_language_model(monkeypatch, memory, slots, version=10):
     monkeypatch.setattr(_memory, "available_memory", lambda: memory)
     monkeypatch.setattr("sparkdl.api.training.workers._choose_paying_count", choose_most)
     monkeypatch.setattr("sparkdl.api.training.execution.train_on_shards", stop)
-    spec = {"features": ["prompt"], "label": "y", "valid_fraction": 0.0, "defaults_version": version}
+    spec = {"features": ["prompt"], "label": "y", "valid_fraction": 0.0}
     with pytest.raises(Started) as started:
-        sparkdl.fit(make_answers(4096, 0), TASKS["generation"].model["name"], spec, backend=Wide(slots))
+        sparkdl.fit(make_answers(4096, 0), TASKS["generation"].model["name"], spec, backend=Wide(slots), **options)
     return started.value.args[0]
 
 
@@ -120,10 +120,10 @@ def start_language_model(monkeypatch, memory, slots, version=10):
 @pytest.mark.parametrize(("slots", "workers"), [(8, 8), (64, 16)])
 def test_large_batches_run_in_the_least_memory_that_small_batches_need(monkeypatch, slots, workers):
     with pytest.raises(ConfigError, match="needs at least") as error:
-        start_language_model(monkeypatch, 1, slots, version=9)
+        start_language_model(monkeypatch, 1, slots, optimizer={"lr": 1e-4})
     size, unit = re.search(r"at least ([\d.]+) (\w)B", str(error.value)).groups()
     memory = int(1.05 * float(size) * {"k": 1e3, "M": 1e6}[unit])
-    assert start_language_model(monkeypatch, memory, slots, version=9).training.batch_size == 16
+    assert start_language_model(monkeypatch, memory, slots, optimizer={"lr": 1e-4}).training.batch_size == 16
     tight = start_language_model(monkeypatch, memory, slots)
     assert (tight.training.batch_size, tight.training.microbatch_size) == (64, 1)
     assert len(tight.info.train_counts) == workers

@@ -44,7 +44,7 @@ def fit(rows, loss=None, spec=None, **options):
 
 def read(rows, workers=1, **spec):
     """Return the description of the data, and the sorted features and labels of its training and validation rows."""
-    spec = DataSpec(["x"], "y", **{"defaults_version": 3} | spec)
+    spec = DataSpec(["x"], "y", **spec)
     with materialize_shards(rows, spec, workers=workers) as (_, shards):
         sides = ([], [])
         for handle in shards.handles:

@@ -14,7 +14,6 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.stats.input_profile import measure_inputs
 from sparkdl.defaults.scaling import is_scaling_omitted
-from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.train import History, TrainState
 from sparkdl.train.callbacks.overfitting import UndoOverfitting
 
@@ -44,7 +43,7 @@ def score(model):
 
 
 def plan(net, shape, rows, **settings):
-    spec = DataSpec(["x"], "y", defaults_version=NEWEST_VERSION)
+    spec = DataSpec(["x"], "y")
     info = DataInfo(spec, shape, (), (rows,), (0,), Preprocess("float32"), LabelMap((0, 1)))
     return FitSettings(net, **settings).build_fit_spec(info, 1)[0]
 
@@ -76,11 +75,10 @@ def test_every_job_type_learns_from_unscaled_columns(strategy, trained, caplog):
         {"net": LAYERS},
         {"spec": {"scale": 1.0}},
         {"spec": {"standardize": False}},
-        {"spec": {"defaults_version": 7}},
         {"training": {"epochs": 1, "recipe": False}},
         {"optimizer": optim.SGD(1e-10)},
     ],
-    ids=["layers", "scale", "standardize", "version", "recipe", "sgd"],
+    ids=["layers", "scale", "standardize", "recipe", "sgd"],
 )
 @pytest.mark.quick_sample
 def test_inputs_that_stay_unscaled_are_named(options, caplog):
@@ -88,9 +86,9 @@ def test_inputs_that_stay_unscaled_are_named(options, caplog):
     assert f"{FAR}: 'age' (mean 39." in caplog.text
 
 
-def test_own_layers_train_as_before_unless_they_ask_for_the_recipe():
+def test_own_layers_train_without_the_recipe_unless_they_ask_for_it():
     rows = PEOPLE[:64]
-    assert np.array_equal(fit(LAYERS, rows).params, fit(LAYERS, rows, {"defaults_version": 7}).params)
+    assert np.array_equal(fit(LAYERS, rows).params, fit(LAYERS, rows, training={"recipe": False}).params)
     assert score(fit(LAYERS, training=SHORT | {"recipe": True})) > 0.93
 
 

@@ -108,7 +108,6 @@ def test_rare_values_are_learned_and_the_setting_switches_that_off(model, plain)
     ("rows", "net", "spec"),
     [
         (ROWS, "mlp", {}),
-        (ROWS, "tabular", {"defaults_version": 4}),
         (ROWS.assign(z=1.0), "tabular", {"label": ["y", "z"]}),
         (ROWS, "tabular", {"columns": {"user": Category(hash=99), "item_id": Category(min_count=3)}}),
         (ROWS.assign(user=[f"u{i}" for i in ROWS.index], item_id=ROWS.index % 100), "tabular", {}),

@@ -74,7 +74,7 @@ def test_fits_and_predictions_count_the_cut_lists(net, spec, expected, caplog):
 
 
 @pytest.mark.parametrize(
-    ("version", "options", "trim"), [(9, {}, "start"), (9, {"padding": False}, "none"), (8, {}, "none")]
+    ("version", "options", "trim"), [(None, {}, "start"), (None, {"padding": False}, "none"), (8, {}, "none")]
 )
 def test_new_fits_skip_the_padding_and_fine_tuning_keeps_the_network(version, options, trim, tmp_path):
     model = fit(LISTS, LSTM | options, {"defaults_version": version})

@@ -185,12 +185,6 @@ def test_the_other_columns_of_a_file_decide_what_a_comma_is(tmp_path):
     assert get_kind(fit(str(tmp_path / "a.csv"))).format == "decimal-comma"
 
 
-def test_earlier_defaults_keep_their_categories():
-    forms = ("clock", "minutes", "thousands")
-    model = fit({form: FORMS[form][0] for form in forms}, defaults_version=5)
-    assert [type(get_kind(model, form)) for form in forms] == [Category] * 3
-
-
 @pytest.mark.parametrize("kind", ["time", "duration"])
 @pytest.mark.quick_sample
 def test_cells_of_a_workbook_are_read(kind, tmp_path):
@@ -239,7 +233,7 @@ def test_periods_in_text_are_times():
 
 def test_a_model_that_read_periods_as_numbers_still_does():
     periods = pd.period_range("2000-01", periods=200, freq="M")
-    model = fit(periods, defaults_version=5)
+    model = fit(periods, columns={"x": Number()})
     assert type(get_kind(model)) is Number
     expected = model.predict(pd.DataFrame({"x": periods.asi8}))
     np.testing.assert_array_equal(model.predict(pd.DataFrame({"x": periods})), expected)

@@ -21,7 +21,6 @@ from sparkdl.data.vision import payloads
 from sparkdl.data.vision.augment import sample_uniform_per_row
 from sparkdl.data.vision.augmenter import Augmenter
 from sparkdl.data.vision.views import ImageView
-from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError, DataError
 from tests.contract.rotation import in_rotation
 from tests.support.pictures import draw_ramps, encode, make_photos, write_photos
@@ -33,7 +32,7 @@ Image = pytest.importorskip("PIL.Image")
 ImageOps = pytest.importorskip("PIL.ImageOps")
 
 CROP = RandomResizedCrop()
-SPEC = DataSpec("x", "y", image="encoded", shape=(72, 72, 3), resize="crop", defaults_version=NEWEST_VERSION)
+SPEC = DataSpec("x", "y", image="encoded", shape=(72, 72, 3), resize="crop")
 NET = [nn.Conv2D(4, 3, 4), nn.ReLU(), nn.GlobalAvgPool(), nn.Dense(2)]
 ENCODER = {"kind": "image", "encoder": str(GOLDEN / "resnet"), "tune": "full", "size": 72}
 
