@@ -49,8 +49,8 @@ def test_saved_model_predicts_the_same_before_and_after_resaving(release, case, 
 def test_each_saved_model_predicts_the_same_in_a_new_process(release):
     paths = [str(path.parent.relative_to(GOLDEN)) for path in sorted(GOLDEN.glob(f"{release}/**/model.json"))]
     command = [sys.executable, "-m", "tests.support.fresh_loads", *paths]
-    kernels = {} if release == RELEASES[-1] else {"SPARKDL_COMPILED": "0"}  # loading them doubles the time
-    results = json.loads(subprocess.check_output(command, env=environment(**kernels), timeout=300))
+    variables = environment(SPARKDL_COMPILED="0")  # each process would load the kernels again
+    results = json.loads(subprocess.check_output(command, env=variables, timeout=300))
     assert {path: result["error"] for path, result in results.items() if "error" in result} == {}
     expected = json.loads((GOLDEN / release / "predictions.json").read_text())
     expected |= {f"served/{name}": record for (each, name), record in SERVED.items() if each == release}
