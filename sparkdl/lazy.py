@@ -19,33 +19,12 @@ T = TypeVar("T")
 ErrorBuilder = Callable[[str, list[str]], AttributeError]
 
 
-def make_lazy_getattr(
-    package: str, module_by_name: Mapping[str, str], *, build_error: ErrorBuilder | None = None
-) -> Callable[[str], Any]:
-    """Build a package `__getattr__` that imports public names and submodules when they are first accessed.
-
-    Args:
-        package: Name of the package.
-        module_by_name: Maps each public name to the module that defines it.
-        build_error: Builds the error for an unknown attribute, from its name and the known names.
-    """
-    build_error = build_error or partial(build_attribute_error, f"module {package!r}")
-
-    def import_attribute_on_access(name: str) -> Any:
-        if module_by_name.get(name, package) != package:
-            return getattr(importlib.import_module(module_by_name[name]), name)
-        if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
-            return importlib.import_module(f"{package}.{name}")
-        raise build_error(name, [*module_by_name])
-
-    return import_attribute_on_access
-
-
 def export_lazily(package: str, build_error: ErrorBuilder | None = None) -> None:
     """Give the calling package a `__getattr__` and a `__dir__` for the names that it imports under `TYPE_CHECKING`.
 
     The names are read from the bytecode of its `__init__.py`. A function that has the name of a submodule must be
-    imported outside that block, because importing the submodule would replace the function.
+    imported outside that block, because importing the submodule would replace the function. Submodules are imported
+    on access too. `build_error` builds the error for an unknown attribute, from its name and the known names.
     """
     homes = {}
     for instruction in dis.get_instructions(sys._getframe(1).f_code):
@@ -53,8 +32,17 @@ def export_lazily(package: str, build_error: ErrorBuilder | None = None) -> None
             module = instruction.argval
         elif instruction.opname == "IMPORT_FROM":
             homes[instruction.argval] = module
+    build_error = build_error or partial(build_attribute_error, f"module {package!r}")
+
+    def import_attribute_on_access(name: str) -> Any:
+        if homes.get(name, package) != package:
+            return getattr(importlib.import_module(homes[name]), name)
+        if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
+            return importlib.import_module(f"{package}.{name}")
+        raise build_error(name, [*homes])
+
     names = vars(sys.modules[package])
-    names["__getattr__"] = make_lazy_getattr(package, homes, build_error=build_error)
+    names["__getattr__"] = import_attribute_on_access
     names["__dir__"] = lambda: list(homes | names)
 
 

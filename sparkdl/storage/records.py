@@ -59,11 +59,6 @@ def read_checksummed_json(files: Files, path: str) -> dict[str, Any]:
     return value
 
 
-def read_json(files: Files, path: str) -> Any:
-    """Parse a JSON file, raising ValueError if it is invalid."""
-    return json.loads(files.read_bytes(path))
-
-
 def encode_json(value: Any) -> bytes:
     """Serialize a value as indented JSON, with NaN and infinities as strings."""
     return (json.dumps(stringify_non_finite(value), indent=2, allow_nan=False) + "\n").encode()

@@ -21,9 +21,8 @@ from sparkdl.backends.spark.watchdog import JobTracker
 from sparkdl.data import ShardHandle
 from sparkdl.data.shards.local import LocalShards
 from sparkdl.data.shards.shard import ShardFileInfo, open_shard_file
-from sparkdl.data.spark._writing import resolve_scratch_folder
 from sparkdl.data.spark.handles import exclude_modules_from_gc
-from sparkdl.data.spark.materialize import SparkShards
+from sparkdl.data.spark.materialize import SparkShards, resolve_scratch_folder
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS

@@ -19,7 +19,7 @@ from sparkdl.api.training.memory import check_training_memory
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
-from sparkdl.data.spark._writing import resolve_scratch_folder
+from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.storage.encryption import open_temporary_files
 from sparkdl.storage.files import Files

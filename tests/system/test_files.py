@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -18,7 +19,7 @@ from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_
 from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.hadoop_files import HadoopFiles
 from sparkdl.storage.outputs import publish_folder
-from sparkdl.storage.records import encode_json, read_json
+from sparkdl.storage.records import encode_json
 from tests.support.lakes import day
 
 
@@ -144,7 +145,7 @@ def test_a_failed_write_leaves_nothing(place: Place) -> None:
 def test_json_round_trips_with_non_finite_values(place: Place) -> None:
     files, root, _ = place
     files.write_bytes(f"{root}/x.json", encode_json({"a": [1, None, "é"], "b": (float("nan"), -float("inf"), 0.5)}))
-    assert read_json(files, f"{root}/x.json") == {"a": [1, None, "é"], "b": ["nan", "-inf", 0.5]}
+    assert json.loads(files.read_bytes(f"{root}/x.json")) == {"a": [1, None, "é"], "b": ["nan", "-inf", 0.5]}
 
 
 def test_publish_folder_replaces_only_with_overwrite(place: Place) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,11 +14,8 @@ from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
-from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
+from sparkdl.nn import Layer
 from sparkdl.nn.zoo import tabular
-from sparkdl.tasks import Task
-from sparkdl.tasks.registry import find_implied_task
-from sparkdl.train import Metric
 
 
 @dataclass(frozen=True)
@@ -76,27 +73,6 @@ class TabularModelPreset(Preset):
     def sizes_network(self) -> bool:
         """Whether the user has set an argument that only the tabular network has. `bags=1` suits every network."""
         return any((name, value) != ("bags", 1) for name, value in self.args.items())
-
-    def choose_monitored_metric(self, loss: Loss | None, *, task: Task | None = None) -> str:
-        """Return the name of the validation metric that selects the best epoch or trial.
-
-        The tabular network is an ensemble, so a metric of its averaged prediction is preferred, such as "val_log_loss".
-        The fallback is "val_loss", which rises as soon as single members overfit. The fallback applies if the loss has
-        class weights or no matching metric. `task` defaults to the one that the loss implies.
-        """
-        loss = loss or SoftmaxCrossEntropy()
-        return tabular_defaults.choose_monitored_metric(task or find_implied_task(loss), loss)
-
-    def choose_metrics(
-        self, requested: Sequence[Metric], user_loss: Loss | None, *, task: Task | None = None
-    ) -> Sequence[Metric]:
-        """Return the requested or default metrics, plus the one that early stopping monitors.
-
-        `requested` holds the metrics that the user asked for.
-        """
-        loss = user_loss or SoftmaxCrossEntropy()
-        task = task or find_implied_task(loss)
-        return tabular_defaults.add_monitored_metric(requested, task, loss)
 
 
 def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[str, Any]:

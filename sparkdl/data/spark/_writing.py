@@ -25,7 +25,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.regroup import read_shard_blocks, regroup_blocks
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
-from sparkdl.data.spark._disks import claim_scratch_folder, list_scratch_folders
+from sparkdl.data.spark._disks import claim_scratch_folder
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark._known_plans import classify_query
 from sparkdl.data.spark.columns import TableReader, repartition_by_id
@@ -155,11 +155,6 @@ class ShardJobs:
         if (counter := COUNTER.get()) is not None:
             read = partial(_read_and_count, read, counter.tally)
         return partial(_encode_partition, self.packings, table, read, placement, self.tables[table].is_validation)
-
-
-def resolve_scratch_folder(folder: str) -> str:
-    """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
-    return list_scratch_folders(folder)[0]
 
 
 def _plan_direct_read(table: InputTable) -> PyArrowParquetScan | ParquetRowRanges | None:

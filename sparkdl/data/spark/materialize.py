@@ -291,3 +291,8 @@ def _list_shard_directories(handle: ShardHandle) -> set[str]:
 def _remove_directories(directories: Iterable[str]) -> None:
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)
+
+
+def resolve_scratch_folder(folder: str) -> str:
+    """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
+    return list_scratch_folders(folder)[0]

@@ -137,9 +137,9 @@ class GraphWriter:
         inputs = [self.restore_axis_order(x).name, self.add_int_constant(*widths)]
         return self.add_multi_output_node("Split", inputs, [((width,), (0, 1)) for width in widths], axis=1)
 
-    def build_model_proto(self, y: ExportedTensor, element_type: int = 1) -> Any:
-        """Build and validate the ModelProto with the output y, whose ONNX element type is `element_type`."""
-        return self.build_with_outputs({"output": GraphOutput(y, element_type)})
+    def build_model_proto(self, y: ExportedTensor) -> Any:
+        """Build and validate the ModelProto with the float32 output y."""
+        return self.build_with_outputs({"output": GraphOutput(y)})
 
     def build_with_outputs(self, outputs: Mapping[str, GraphOutput]) -> Any:
         """Build and validate the ModelProto. An output that has the name of an input gets a trailing underscore."""
