@@ -388,7 +388,8 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
         from sparkdl.cli.predicting import read_with_training_schema
 
         info = model.load_production_model()[1].data
-        future = read_with_training_schema(info, spark, args.future, options=args.option)
+        options = {name: value for name, value in args.lake_option.items() if name == "encoding"}
+        future = read_with_training_schema(info, spark, args.future, options=options)
     version, rows = score_partition(
         model,
         args.as_of,
