@@ -8,8 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager
-from importlib.util import find_spec
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, TypeVar
 
 import numpy as np
@@ -17,8 +16,6 @@ import numpy as np
 from sparkdl.compiled.subnormals import is_flushing, restore_mode, start_flushing
 
 T = TypeVar("T")
-
-THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS")  # read by the BLAS when it is loaded
 
 
 class _ThreadState(threading.local):
@@ -71,7 +68,7 @@ def get_blas_substitutes() -> tuple[Executor, int] | None:
 @functools.cache
 def _create_blas_substitutes(pid: int) -> tuple[Executor, int]:
     """Create one pool per process, because a forked child inherits a pool without its threads."""
-    libraries = _find_blas_libraries().info() if find_spec("threadpoolctl") else []
+    libraries = _find_blas_libraries().info()
     count = max((library["num_threads"] for library in libraries), default=os.cpu_count() or 1)
     return ThreadPoolExecutor(count, "sparkdl-products"), count
 
@@ -107,8 +104,6 @@ def run_in_parts(
 @functools.cache
 def is_blas_single_threaded() -> bool:
     """Return whether the BLAS uses one thread, as it does in a Spark task with one core."""
-    if find_spec("threadpoolctl") is None:
-        return (os.cpu_count() or 2) == 1 or "1" in (os.environ.get(name) for name in THREAD_VARIABLES)
     counts = [library["num_threads"] for library in _find_blas_libraries().info()]
     return bool(counts) and max(counts) == 1
 
@@ -123,18 +118,13 @@ def _find_blas_libraries() -> Any:
 
 @functools.cache
 def make_blas_single_threaded() -> None:
-    """Limit the BLAS to one thread for the rest of this process. Requires threadpoolctl."""
+    """Limit the BLAS to one thread for the rest of this process."""
     _limit.__enter__()  # deliberately never exited
 
 
-@contextmanager
-def single_threaded_blas() -> Iterator[None]:
-    """Limit the BLAS to one thread, process-wide, inside a `with` block. No effect without threadpoolctl."""
-    if find_spec("threadpoolctl") is None:
-        yield
-        return
-    with _limit:
-        yield
+def single_threaded_blas() -> AbstractContextManager[None]:
+    """Return a context that limits the BLAS to one thread, process-wide."""
+    return _limit
 
 
 def warm_up_blas() -> None:

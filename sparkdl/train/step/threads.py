@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from importlib.util import find_spec
 from threading import Barrier, BrokenBarrierError
 from typing import Any, TypeVar
 
@@ -50,11 +49,11 @@ class MinibatchThreadPool:
 
     A batch with little work uses fewer threads. If the batch is small relative to the network, the calling thread runs
     the pass, and the threads share each large matrix product. The BLAS uses the cores instead if the network's outputs
-    vary in length, if threadpoolctl is not installed, or if no step is split and no compiled product can be shared.
+    vary in length, or if no step is split and no compiled product can be shared.
     """
 
     def __init__(self, count: int) -> None:
-        self.count = count = count if count > 1 and find_spec("threadpoolctl") else 1
+        self.count = max(count, 1)
         self._pool = ThreadPoolExecutor(count, "sparkdl-rows") if count > 1 else None
         self._grads: Array = np.empty((0, 0), np.float32)
         self._plan: StepPlan | None = None

@@ -34,11 +34,6 @@ def ask():
 ask()
 Thread(target=ask).start()
 """
-WITHOUT = """
-from sparkdl.compiled import blas
-blas.find_spec = lambda name: None
-print(blas.is_blas_single_threaded())
-"""
 
 
 def run_script(script: str, **settings: str) -> str:
@@ -67,9 +62,3 @@ def test_thread_limit_is_reference_counted() -> None:
 @pytest.mark.long
 def test_another_thread_can_set_the_limit_later() -> None:
     assert run_script(IN_THREAD, OMP_NUM_THREADS="2").split() == ["True", "True"]
-
-
-@pytest.mark.long
-def test_without_threadpoolctl_the_environment_decides() -> None:
-    assert run_script(WITHOUT, OMP_NUM_THREADS="1") == "True"
-    assert run_script(WITHOUT) == str(os.cpu_count() == 1)

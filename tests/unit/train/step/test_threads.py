@@ -319,11 +319,6 @@ def test_dropout_masks_are_reproducible_and_differ_by_thread(threads: MinibatchT
     assert len(np.unique(runs[0][:, 0])) == len(batch.x)  # no two rows lose the same inputs
 
 
-def test_without_threadpoolctl_there_is_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads_module, "find_spec", lambda name: None)
-    assert MinibatchThreadPool(2).count == 1
-
-
 @pytest.mark.parametrize(("text", "count"), [(None, 1), ("1", 1), ("3", 3), ("", 1), ("0", 1), ("4,2", 4), ("many", 1)])
 def test_core_count_follows_omp_num_threads(text: str | None, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if text is None:
