@@ -11,64 +11,37 @@ MACRO_AVERAGES = ("f1", "precision", "recall")  # other libraries give these nam
 SYNONYMS = {"cross_entropy": "softmax_cross_entropy"}
 # What Keras, PyTorch, scikit-learn and Spark ML call the same thing. These names are suggested, but not accepted.
 FOREIGN_NAMES = {
-    "softmax_cross_entropy": (
-        "categorical_crossentropy sparse_categorical_crossentropy CrossEntropyLoss crossentropy log_loss NLLLoss ce"
-    ),
-    "binary_cross_entropy": "BCELoss BCEWithLogitsLoss bce binary_logloss",
+    "softmax_cross_entropy": "categorical_crossentropy sparse_categorical_crossentropy CrossEntropyLoss log_loss",
+    "binary_cross_entropy": "BCELoss BCEWithLogitsLoss bce",
     "mse": "mean_squared_error MSELoss squared_error l2",
     "mae": "mean_absolute_error L1Loss absolute_error l1",
     "rmse": "root_mean_squared_error",
-    "huber": "HuberLoss SmoothL1Loss",
-    "kl_divergence": "KLDivLoss kld",
-    "accuracy": "acc binary_accuracy categorical_accuracy sparse_categorical_accuracy accuracy_score",
     "auc": "roc_auc roc_auc_score auroc areaUnderROC",
-    "f1": "f1_score",
-    "r2": "r2_score",
-    "cosine": "CosineAnnealingLR cosine_annealing CosineDecay",
-    "on_plateau": "ReduceLROnPlateau",
-    "allreduce": "ddp DistributedDataParallel horovod mirrored",
-    "ring": "ring_allreduce",
-    "model_averaging": "local_sgd fedavg",
     "lstm_classifier": "lstm rnn",
-    "transformer_classifier": "transformer",
+    "Dense": "Linear",
+    "BatchNorm": "BatchNorm1d BatchNorm2d BatchNormalization",
+    "Layer": "Module",
     "lr": "learning_rate learning_rate_init stepSize eta",
-    "epochs": "max_epochs num_epochs n_epochs nb_epoch num_train_epochs max_iter",
-    "batch_size": "bs per_device_train_batch_size",
+    "epochs": "max_epochs num_epochs n_epochs num_train_epochs max_iter",
     "seed": "random_state random_seed",
     "hidden": "hidden_layer_sizes hidden_units hidden_size",
-    "valid_fraction": "validation_split validation_fraction valid_pct test_size",
-    "valid": "validation_data validation eval_set eval_dataset val val_data",
+    "valid_fraction": "validation_split validation_fraction test_size",
+    "valid": "validation_data validation eval_set eval_dataset val",
     "weight": "sample_weight weightCol",
-    "label": "y target labels labelCol label_cols target_col y_names",
-    "features": "featuresCol feature_cols feature_columns inputCols",
-    "exclude": "drop ignore ignore_features",
+    "label": "y target labels labelCol",
     "net": "model network",
-    "loss": "criterion loss_fn loss_func objective",
-    "schedule": "scheduler lr_scheduler",
-    "workers": "num_workers n_jobs num_proc num_processes",
-    "weights": "init_model initialModel warm_start",
-    "checkpoints": "checkpoint_dir ckpt_path resume_from_checkpoint",
+    "loss": "criterion loss_fn objective",
+    "workers": "num_workers n_jobs",
     "load": "load_model",
-    "save": "save_model save_weights",
     "predict": "predict_proba forward",
     "predict_labels": "predict_classes generate chat classify",
     "embed": "encode",
     "classes": "config id2label label2id labels",
     "to_stage": "uid write",
-    "with_precision": "half bfloat16",
-    "with_generation": "generation_config",
-    "summary": "num_parameters",
     "dim": "get_sentence_embedding_dimension get_embedding_dimension",
-    "export": "save save_pretrained",
-    "from_pretrained": (
-        "pipeline AutoModel AutoTokenizer AutoModelForSequenceClassification AutoModelForTokenClassification "
-        "AutoModelForCausalLM SentenceTransformer CrossEncoder"
-    ),
-    "fit": "Trainer SFTTrainer TrainingArguments",
-    "data": "train_dataset",
+    "from_pretrained": "pipeline AutoModel SentenceTransformer CrossEncoder",
     "tracking": "mlflow",
     "evaluate": "score",
-    "importance": "feature_importances_",
 }
 
 
@@ -82,18 +55,16 @@ def match_name(name: str, choices: Collection[str]) -> str:
 
 def find_equivalent(name: str, choices: Iterable[str]) -> str | None:
     """Return the choice that differs from `name` only in case and separators, or that another framework calls so."""
-    word = _strip_spelling(name)
-    known = {_strip_spelling(choice): choice for choice in choices}
-    translations = [_strip_spelling(own) for own, others in FOREIGN_NAMES.items() if word in _split_names(others)]
+    word = _strip_spelling(name.replace(" ", ""))
+    known = {_strip_spelling(choice.replace(" ", "")): choice for choice in choices}
+    translations = [
+        _strip_spelling(own) for own, names in FOREIGN_NAMES.items() if word in _strip_spelling(names).split()
+    ]
     return next((known[each] for each in (word, *translations) if each and each in known), None)
 
 
-def _split_names(names: str) -> list[str]:
-    return [_strip_spelling(name) for name in names.split()]
-
-
 def _strip_spelling(name: str) -> str:
-    return re.sub(r"[-_ ]", "", name.lower())
+    return re.sub(r"[-_]", "", name.lower())
 
 
 def find_closest_choice(name: str, choices: Iterable[str], *, cutoff: float = 0.6) -> str | None:

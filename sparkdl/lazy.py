@@ -7,8 +7,7 @@ import importlib.util
 import pkgutil
 import sys
 from collections import UserDict
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from sparkdl._text import build_attribute_error
@@ -16,15 +15,12 @@ from sparkdl._text import build_attribute_error
 T = TypeVar("T")
 
 
-ErrorBuilder = Callable[[str, list[str]], AttributeError]
-
-
-def export_lazily(package: str, build_error: ErrorBuilder | None = None) -> None:
+def export_lazily(package: str) -> None:
     """Give the calling package a `__getattr__` and a `__dir__` for the names that it imports under `TYPE_CHECKING`.
 
     The names are read from the bytecode of its `__init__.py`. A function that has the name of a submodule must be
     imported outside that block, because importing the submodule would replace the function. Submodules are imported
-    on access too. `build_error` builds the error for an unknown attribute, from its name and the known names.
+    on access too.
     """
     homes = {}
     for instruction in dis.get_instructions(sys._getframe(1).f_code):
@@ -32,14 +28,13 @@ def export_lazily(package: str, build_error: ErrorBuilder | None = None) -> None
             module = instruction.argval
         elif instruction.opname == "IMPORT_FROM":
             homes[instruction.argval] = module
-    build_error = build_error or partial(build_attribute_error, f"module {package!r}")
 
     def import_attribute_on_access(name: str) -> Any:
         if homes.get(name, package) != package:
             return getattr(importlib.import_module(homes[name]), name)
         if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        raise build_error(name, [*homes])
+        raise build_attribute_error(f"module {package!r}", name, homes)
 
     names = vars(sys.modules[package])
     names["__getattr__"] = import_attribute_on_access

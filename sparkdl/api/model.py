@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 
-from sparkdl._hints import MODEL_ATTRIBUTES, SAMPLING, SCORING_KEYWORDS, explain_unsupported_keywords
+from sparkdl._hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
 from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Label
 from sparkdl.api.custom_code import has_custom_code
@@ -142,7 +142,7 @@ class TrainedModel:
             scaling = cast(Any, self.data.preprocess)
             object.__setattr__(self, "model", self.model.expect_standardized_inputs(scaling.mean, scaling.std))
 
-    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.
@@ -174,7 +174,7 @@ class TrainedModel:
         rows = convert_prediction_input(x, self.data)
         return self._scorer.apply_to_preprocessed_rows(self._scorer.predict_preprocessed, rows)
 
-    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def predict_labels(self, x: Features) -> Array:
         """Predict the most likely class of each row.
@@ -204,7 +204,7 @@ class TrainedModel:
             return self._scorer.predict_labels(convert_prediction_input(x, self.data))
         return self._scorer.decode_labels(self.predict(x))
 
-    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
         """Predict the k most probable labels of each row, best first.
@@ -271,7 +271,7 @@ class TrainedModel:
         def __getattr__(self, name: str) -> Any:
             if hasattr(type(self), name):  # a property has failed, so raise its error
                 return object.__getattribute__(self, name)
-            remedy = MODEL_ATTRIBUTES.get(name)
+            remedy = MODULE_METHODS.get(name)
             raise build_attribute_error("'TrainedModel' object", name, vars(TrainedModel), remedy=remedy)
 
         def __call__(self, *arguments: Any, **keywords: Any) -> Any:
@@ -337,7 +337,7 @@ class TrainedModel:
         """The score above which an anomaly detector flags a row. None unless it was trained with `contamination`."""
         return self._task.get_threshold(self.model.loss)
 
-    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def transform(
         self,
@@ -552,7 +552,7 @@ class TrainedModel:
         task = require_task(self._task, name, method)
         return convert_like(task.predict(self._network, task.open_frame(data), **options), data)
 
-    @explain_unsupported_keywords(SCORING_KEYWORDS)
+    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def embed(
         self,
@@ -718,7 +718,7 @@ class TrainedModel:
             )
         return replace(self, model=model, params=params, data=data, verdict=None)
 
-    @explain_unsupported_keywords(SAMPLING | {"max_length": "max_new_tokens=..."})
+    @explain_unsupported_keywords({"max_length": "max_new_tokens=...", "do_sample top_p top_k": "temperature=..."})
     def with_generation(
         self, *, max_new_tokens: int | None = None, temperature: float | None = None, seed: int | None = None
     ) -> TrainedModel:

@@ -3,7 +3,6 @@
 from typing import TYPE_CHECKING
 
 from sparkdl.lazy import export_lazily
-from sparkdl.nn._aliases import build_attribute_error
 from sparkdl.nn.summary import summary
 
 if TYPE_CHECKING:
@@ -104,7 +103,7 @@ if TYPE_CHECKING:
     from sparkdl.nn.transforms.torchvision import from_torchvision
     from sparkdl.nn.transforms.transfer import copy_matching_weights, freeze, replace_head, unfreeze
 
-export_lazily(__name__, build_attribute_error)
+export_lazily(__name__)
 
 __all__ = [
     "ELU",

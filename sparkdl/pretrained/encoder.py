@@ -18,7 +18,7 @@ from safetensors.numpy import save
 
 from sparkdl import nn
 from sparkdl._counting import RowCounter, add_rows, show_count
-from sparkdl._hints import ENCODER_ATTRIBUTES, ENCODING_KEYWORDS, explain_unsupported_keywords
+from sparkdl._hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
 from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
@@ -182,9 +182,9 @@ class Encoder:
         def __getattr__(self, name: str) -> Any:
             if hasattr(type(self), name):  # a property has failed, so raise its error
                 return object.__getattribute__(self, name)
-            raise build_attribute_error("'Encoder' object", name, vars(Encoder), remedy=ENCODER_ATTRIBUTES.get(name))
+            raise build_attribute_error("'Encoder' object", name, vars(Encoder), remedy=MODULE_METHODS.get(name))
 
-    @explain_unsupported_keywords(ENCODING_KEYWORDS)
+    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
 

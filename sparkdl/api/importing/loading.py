@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Literal
 
-from sparkdl._hints import LOADING_KEYWORDS, OTHER_WAY, explain_unsupported_keywords
+from sparkdl._hints import OTHER_WAY, PRETRAINED_KEYWORDS, explain_unsupported_keywords
 from sparkdl._typing import Label
 from sparkdl.api.inference.open_columns import OPEN
 from sparkdl.api.model import TrainedModel, is_onnx_file
@@ -20,7 +20,7 @@ from sparkdl.nn.torch_types import is_torch_module
 WEIGHT_FILES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors")
 
 
-@explain_unsupported_keywords(LOADING_KEYWORDS)
+@explain_unsupported_keywords(PRETRAINED_KEYWORDS)
 def from_pretrained(
     name: Any,
     features: str | Sequence[str] | Mapping[str, str | Sequence[str]] | DataSpec | None = None,

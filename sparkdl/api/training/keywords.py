@@ -18,6 +18,7 @@ from sparkdl.train.config import Training
 
 # Keywords that `fit` takes in other frameworks, and where they belong here.
 ARGUMENT_HINTS = {
+    **PRETRAINED_KEYWORDS,
     **{f.name: f'spec={{"{f.name}": ...}}, or set it in your DataSpec' for f in fields(DataSpec)},
     **{f.name: f"checkpoints=sparkdl.CheckpointPlan({f.name}=...)" for f in fields(CheckpointPlan)},
     **{f.name: f"training=sparkdl.Training({f.name}=...)" for f in fields(Training)},
@@ -26,7 +27,6 @@ ARGUMENT_HINTS = {
     "verbose quiet": "callbacks=[sparkdl.Progress(quiet=True)] to hide the progress",
     "early_stopping early_stopping_rounds patience": "callbacks=[sparkdl.EarlyStopping(patience=...)]",
     "time_budget_s time_limit": "callbacks=[sparkdl.train.TimeBudget(seconds)]",
-    **PRETRAINED_KEYWORDS,
     **{name: f'net={{"name": NAME, "{name}": ...}}' for name in inspect.signature(describe_pretrained).parameters},
     "peft_config lora_config lora_alpha": 'net={"name": NAME, "lora_rank": ...}',
     "max_seq_length": 'net={"name": NAME, "max_length": ...}',

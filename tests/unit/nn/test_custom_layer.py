@@ -116,7 +116,7 @@ def test_check_layer_detects_wrong_shapes_and_gradients() -> None:
 
 def test_pytorch_names_suggest_sparkdl_equivalents() -> None:
     for name, here in (("Linear", "Dense"), ("Conv2d", "Conv2D"), ("CrossEntropyLoss", "SoftmaxCrossEntropy")):
-        with pytest.raises(AttributeError, match=f"no attribute '{name}'; use nn.{here}"):
+        with pytest.raises(AttributeError, match=f"no attribute '{name}'. Use '{here}'"):
             getattr(nn, name)
     with pytest.raises(AttributeError, match=r"no attribute 'Nothing'$"):
         nn.Nothing  # type: ignore[attr-defined]  # noqa: B018
