@@ -319,5 +319,5 @@ def test_spark_infers_and_profiles_the_same_kinds(spark):
     assert get_kinds(model) == get_kinds(fit(rows, features=features))
     assert [type(kind) for kind in get_kinds(model).values()] == [Number, Time, Category, Category]
     for declared in ({}, {"day": "time", "amount": Number(decimal=",")}):
-        groups = classify_columns(df, DataSpec(features, "y", columns=declared), "classes")[0]
+        groups = classify_columns(df, DataSpec(features, "y", columns=declared), "classes", has_tags=False)[0]
         assert groups.others == ("amount", "day")
