@@ -375,7 +375,10 @@ def record_spark(folder, scratch):
     for name in ("pipeline", "lake", "registry"):
         shutil.copytree(scratch / name, folder / name, ignore=shutil.ignore_patterns(".*", "*.html"))
     versions = retrain(scratch, DAYS[3], spark).versions()
-    return {"pipeline": score_pipeline(model, spark), "registry": [predict(sparkdl.load(v.model)) for v in versions]}
+    return {
+        "pipeline": score_pipeline(model, spark),
+        "registry": [predict(sparkdl.load(v.model_path)) for v in versions],
+    }
 
 
 def configure_production(folder):
