@@ -210,10 +210,12 @@ def _upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
     if "run" in about.get("settings", ()):
         return state
     # The oldest format describes no data. Such a fit has always been resumed with version 2.
-    version = about["data"]["spec"].get("defaults_version", 1) if "data" in about else 2
+    data = about.get("data") or {}
+    version = data.get("spec", {"defaults_version": 2}).get("defaults_version", 1) or LAST_VERSION
     about["reading"] = convert_defaults_version(version)
+    if "spec" in data:
+        about["data"] = _mark_text_columns(data, state.get("versions", {}).get("sparkdl"))
     if "settings" in about:
-        about["data"] = _mark_text_columns(about["data"], state.get("versions", {}).get("sparkdl"))
         about["bag_settings"] = _select_bag_settings(about["settings"])
         about["settings"] = _upgrade_settings(about["settings"])
     resolved = about.setdefault(
@@ -230,7 +232,7 @@ def _upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
 def _list_values(about: Mapping[str, Any], version: int) -> dict[str, Any]:
     """Return the resolved values on which the tensors and the position of a checkpoint before 0.6.0 depend."""
     training = {key.removeprefix("training."): value for key, value in about.get("batches", {}).items()}
-    is_large = sum(about.get("data", {}).get("train_counts", ())) > 100_000
+    is_large = sum((about.get("data") or {}).get("train_counts", ())) > 100_000
     return {
         "training": training | {"recipe": False},
         "suits_large_batches": version >= 6 or (version >= 4 and (is_large or "bags" in about)),

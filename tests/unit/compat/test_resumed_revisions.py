@@ -21,6 +21,7 @@ from tests.support.task_cases import CASES
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 ABSENT_SETTINGS = {"0.4.0": ("run", "training.effort"), "0.5.0": ("run",)}
+VERSIONS = {"0.4.0": 5, "0.5.0": 7}
 
 
 def rewrite_settings(folder, release):
@@ -29,7 +30,11 @@ def rewrite_settings(folder, release):
         del stored["crc32"]
         for key in ABSENT_SETTINGS[release]:
             stored["about"].get("settings", stored["about"]).pop(key, None)
-        stored["about"].pop("resolved", None)
+        about = stored["about"]
+        if about.pop("resolved", None):
+            about["data"]["spec"]["defaults_version"] = VERSIONS[release]
+        else:
+            about["data.defaults_version"] = VERSIONS[release]
         path.write_bytes(encode_checksummed_json(stored, allow_nan=True))
 
 

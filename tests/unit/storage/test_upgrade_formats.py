@@ -1,5 +1,6 @@
 """Format versions of stored files, and their renamed configuration keys."""
 
+import pyarrow as pa
 import pytest
 
 import sparkdl
@@ -30,7 +31,7 @@ def test_stored_keys_get_their_current_names():
 
 @pytest.mark.parametrize(("version", "is_today"), [(10, True), (2, False)])
 def test_a_configuration_with_a_version_keeps_only_its_reading(version, is_today, caplog):
-    rows = {"x": [-2.0, -1.0, 1.0, 2.0], "y": [0, 0, 1, 1]}
+    rows = pa.table({"x": [-2.0, -1.0, 1.0, 2.0], "y": [0, 0, 1, 1]})
     model = sparkdl.fit(rows, "mlp", {"features": ["x"], "label": "y", "defaults_version": version}, epochs=1)
     assert model.data.spec.reading.stratifies_split == is_today
     assert ("selects only how rows are read" in caplog.text) != is_today

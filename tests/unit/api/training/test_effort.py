@@ -227,7 +227,7 @@ def test_the_best_model_is_saved_and_fine_tuned(best, tmp_path):
 @pytest.mark.parametrize("weights", ["model", "model/weights.safetensors"])
 @pytest.mark.parametrize(("scale", "rows"), [(0.0, 500), (None, 100), (None, 500)])
 def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(scale, rows, weights, tmp_path):
-    net = {"name": "tabular"} | ({} if scale is None else {"frequency_scale": scale})
+    net = SMALL | ({} if scale is None else {"frequency_scale": scale})
     model = fit(make_rows(rows), net=net, effort="fast")
     model.save(tmp_path / "model")
     tasks = []

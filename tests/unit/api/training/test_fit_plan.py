@@ -175,7 +175,7 @@ def test_every_data_parallel_strategy_keeps_the_recipe_and_reports_what_it_drops
 
 
 @pytest.mark.parametrize(
-    ("strategy", "message"), [(ModelParallel(1, tensor=2), "trains with Adam"), (OwnGossip(), "follows version 3")]
+    ("strategy", "message"), [(ModelParallel(1, tensor=2), "trains with Adam"), (OwnGossip(), "without large batches")]
 )
 def test_a_strategy_that_cannot_keep_muon_says_so(strategy, message):
     planned = plan("table", 400_000, 2, strategy=strategy)
