@@ -14,6 +14,7 @@ import pyarrow as pa
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.tables import options as table_options
 from sparkdl.errors import ConfigError, DataError, SparkdlError
+from sparkdl.versions import parse_datetime
 
 T = TypeVar("T")
 Scan = Callable[[Sequence[str]], Iterator[pa.RecordBatch]]  # may run on an executor: column names -> rows
@@ -95,7 +96,7 @@ class TableSource:
                 return int(revision.value)
             if self.to_epoch_ms is not None:
                 return self.to_epoch_ms(revision.value)
-            return round(1000 * datetime.fromisoformat(revision.value.replace("Z", "+00:00")).timestamp())
+            return round(1000 * parse_datetime(revision.value).timestamp())
         except ValueError:
             example = "1704067200000" if revision.kind == "epoch_ms" else "2024-01-31 12:00:00"
             raise ConfigError(

@@ -10,6 +10,7 @@ from typing import Any
 import jinja2
 
 from sparkdl.lake.formatting import format_number
+from sparkdl.versions import parse_datetime
 
 
 def render_template(template: str, /, **context: Any) -> str:
@@ -20,7 +21,7 @@ def render_template(template: str, /, **context: Any) -> str:
 def parse_time(text: object) -> datetime | None:
     """Convert an ISO 8601 time to UTC. Return None for anything else, such as a key that an older record lacks."""
     try:
-        time = datetime.fromisoformat(str(text).replace("Z", "+00:00"))
+        time = parse_datetime(str(text))
     except ValueError:
         return None
     return time.replace(tzinfo=time.tzinfo or timezone.utc).astimezone(timezone.utc)
