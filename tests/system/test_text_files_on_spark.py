@@ -22,6 +22,7 @@ from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.versions import to_arrow
+from tests.support.commands import require_success, run_command
 from tests.support.text_files import REJECTED, ROWS, SPEC, VARIANTS
 
 
@@ -223,3 +224,25 @@ def test_documents_need_their_encoding_on_spark(spark, tmp_path):
         read_files(spark, tmp_path).collect()
     rows = read_files(spark, tmp_path, options={"encoding": "cp1250"})
     assert [row.text for row in rows.collect()] == ["We went to Łódź."] * 2
+
+
+@pytest.mark.long
+def test_a_registry_is_updated_after_the_encoding_is_set(spark, tmp_path):
+    def add_day(day, encoding):
+        folder = tmp_path / f"lake/day={day}"
+        folder.mkdir(parents=True)
+        rows = "".join(f"Łódź,{i}.{day},a\nGdańsk,{i}.{day},b\n" for i in range(100))
+        (folder / "a.csv").write_text(f"city,x,y\n{rows}", encoding)
+
+    config = tmp_path / "retrain.toml"
+    settings = (
+        'data = {features = ["city", "x"], label = "y"}\nregistry = {path = "registry", name = "m"}\n'
+        'training = {epochs = 3}\n[lake]\npath = "lake"\npartition = "day"\nformat = "csv"\ntype = "int"\n'
+    )
+    config.write_text(settings)
+    add_day(1, "utf-8-sig")
+    require_success("retrain", config, "--as-of", 1)
+    add_day(2, "cp1250")
+    assert 'encoding = "cp1252" under [lake.options]' in run_command("retrain", config, "--as-of", 2).text
+    config.write_text(f'{settings}[lake.options]\nencoding = "cp1250"\n')
+    assert "version 000002" in require_success("retrain", config, "--as-of", 2)
