@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -71,29 +71,42 @@ def add_rows(count: int) -> None:
 
 
 @contextmanager
-def show_count(counter: RowCounter, *, uses_stderr: bool = False) -> Iterator[None]:
-    """Install `counter` for this thread, and report its progress to the log and the fit's display during the block."""
-    show = DISPLAY.get() or (lambda text: None)
+def call_periodically(function: Callable[[], object], interval_s: float) -> Iterator[None]:
+    """Call `function` from a background thread every `interval_s` seconds during the block."""
     ended = threading.Event()
-    began = time.monotonic()
 
-    def report() -> None:
-        due = LINE_S
-        while counter.total and not ended.wait(TICK_S):
-            elapsed = time.monotonic() - began
-            show(text := counter.describe(elapsed))
-            if elapsed >= due:
-                due = elapsed + max(LINE_S, elapsed / 4)
-                log.info("%s", text)
-                if uses_stderr and not log.isEnabledFor(logging.INFO):
-                    sys.stderr.write(f"{text}\n")
+    def repeat() -> None:
+        while not ended.wait(interval_s):
+            function()
 
-    thread = threading.Thread(target=report, name="sparkdl-count", daemon=True)
+    thread = threading.Thread(target=repeat, name="sparkdl-status", daemon=True)
     thread.start()
     try:
-        with use_value(COUNTER, counter):
-            yield
+        yield
     finally:
         ended.set()
         thread.join()
+
+
+@contextmanager
+def show_count(counter: RowCounter, *, uses_stderr: bool = False) -> Iterator[None]:
+    """Install `counter` for this thread, and report its progress to the log and the fit's display during the block."""
+    show = DISPLAY.get() or (lambda text: None)
+    began = time.monotonic()
+    due = LINE_S
+
+    def report() -> None:
+        nonlocal due
+        elapsed = time.monotonic() - began
+        show(text := counter.describe(elapsed))
+        if elapsed >= due:
+            due = elapsed + max(LINE_S, elapsed / 4)
+            log.info("%s", text)
+            if uses_stderr and not log.isEnabledFor(logging.INFO):
+                sys.stderr.write(f"{text}\n")
+
+    try:
+        with call_periodically(report, TICK_S) if counter.total else nullcontext(), use_value(COUNTER, counter):
+            yield
+    finally:
         show("")

@@ -7,12 +7,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, TextIO
 
 from typing_extensions import Self
 
+from sparkdl._counting import call_periodically
 from sparkdl._text import mark_macro
 from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.state import TrainState
@@ -125,7 +126,7 @@ class Progress(Callback):
         self.quiet = quiet
         self._lines = ThrottledWriter(stream, interval_s, rare)
         self._bar: Any = None
-        self._status: _PeriodicStatusRefresher | None = None
+        self._status = ExitStack()  # refreshes the line of a preparation phase
         self._count = ""  # replaces the name of the phase while rows are counted
         self._in_main_thread = True
         self._depth = 0  # nesting depth of `with` blocks: a job may open one around the fit's
@@ -160,10 +161,12 @@ class Progress(Callback):
             return
         if _supports_progress_bar(self._lines.out):
             bar = _get_tqdm_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
-            self._status = _PeriodicStatusRefresher(lambda: bar.set_description_str(self._count or name), bar.close)
+            self._status.callback(bar.close)
+            self._status.enter_context(call_periodically(lambda: bar.set_description_str(self._count or name), TICK_S))
         else:
             self._lines.write_if_due(name)
-            self._status = _PeriodicStatusRefresher(partial(self._write_phase_elapsed_time, name, time.monotonic()))
+            refresh = partial(self._write_phase_elapsed_time, name, time.monotonic())
+            self._status.enter_context(call_periodically(refresh, TICK_S))
 
     def write_notice(self, text: str) -> None:
         """Write text even if the fit is too short to show any progress, unless the callback is quiet."""
@@ -199,8 +202,7 @@ class Progress(Callback):
     def step_end(self, run: TrainState, logs: Logs) -> None:
         if self.quiet or not self._in_main_thread:
             return
-        if self._status is not None:
-            self._close_progress_bars()
+        self._status.close()
         if self._bar is None and _supports_progress_bar(self._lines.out):
             self._bar = _create_progress_bar(self._lines.out, run)
         if self._bar is not None:
@@ -252,31 +254,10 @@ class Progress(Callback):
             self._lines.write(f"{self._count or phase}  {format_duration(time.monotonic() - start_time)}")
 
     def _close_progress_bars(self) -> None:
-        for shown in (self._status, self._bar):
-            if shown is not None:
-                shown.close()
-        self._status = self._bar = None
-
-
-class _PeriodicStatusRefresher:
-    """Calls `refresh` every second from a background thread, and `clear` when closed."""
-
-    def __init__(self, refresh: Callable[[], object], clear: Callable[[], object] = lambda: None) -> None:
-        self._refresh = refresh
-        self._clear = clear
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._refresh_until_closed, name="sparkdl-status", daemon=True)
-        self._thread.start()
-
-    def _refresh_until_closed(self) -> None:
-        while not self._stopped.wait(TICK_S):
-            self._refresh()
-
-    def close(self) -> None:
-        """Stop the background thread that refreshes the status line, and erase that line."""
-        self._stopped.set()
-        self._thread.join()
-        self._clear()
+        self._status.close()
+        if self._bar is not None:
+            self._bar.close()
+        self._bar = None
 
 
 def format_epoch_line(
