@@ -41,6 +41,7 @@ class ReadingOptions(NamedTuple):
         follows_modules: Whether a PyTorch module's label names and own loss replace sorted labels and an inferred loss.
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
+        reviews_guesses: Whether columns that resemble token ids, prices or tags are checked before they are read so.
     """
 
     adapts_encodings: bool = True
@@ -68,3 +69,4 @@ class ReadingOptions(NamedTuple):
     follows_modules: bool = True
     skips_padding: bool = True
     balances_tokens: bool = True
+    reviews_guesses: bool = True

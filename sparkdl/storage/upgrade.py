@@ -52,7 +52,7 @@ READING_SINCE = {
     7: ("counts_distinct_ids", "caps_holdout"),
     8: ("reduces_jpegs", "hashes_sources", "weighs_statistics", "splits_amounts", "forgives_guesses", "finds_numbers"),
     9: ("preserves_images", "reads_contents", "follows_modules", "skips_padding"),
-    10: ("balances_tokens",),
+    10: ("balances_tokens", "reviews_guesses"),
 }
 # The `LocalStepPolicy` of versions 6 and 7. Earlier ones derived nothing, and checkpoints of later ones store theirs.
 LOCAL_STEPS = {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"}

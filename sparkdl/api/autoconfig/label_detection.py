@@ -98,7 +98,7 @@ def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
 def _find_tagged_column(sample: pa.Table, label: str, names: Sequence[str], given: Selection) -> str | None:
     """Return the column whose words or steps the label tags, in any supported format, or None if there is none."""
     sample = sample.filter(sample[label].is_valid())
-    is_told = given.task == TAGGING
+    is_told = TAGGING in (given.task, given.resumed_task)
     if found := _find_tagged_lists(sample, label, names, given, is_told or given.modality == "text"):
         return found
     if given.has_row_labels or given.modality not in ("", "text") or not len(sample):

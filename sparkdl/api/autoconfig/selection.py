@@ -27,7 +27,7 @@ class Selection(NamedTuple):
         features: The feature columns. By default, all usable columns.
         exclude: Columns to leave out.
         task: "classification", "regression" or the name of another task.
-        earlier_features: The columns that may be features, if the fit takes them from its checkpoint.
+        earlier_features: The columns that may be features, if the fit takes them from a stored run or model.
         network: The name of the network, or OWN_NETWORK.
         shape: The value of `data.shape`.
         has_image_options: Whether `data.image` is set.

@@ -176,8 +176,11 @@ def _describe_overrides(
     if not model.get("weights"):
         return given, None
     stored = read_stored_spec(str(model["weights"]))
-    reads_contents = given.reads_contents and stored is not None and stored.reading.reads_contents
-    return given._replace(reads_contents=reads_contents), stored
+    if stored is None or not stored.reading.reads_contents:
+        return given._replace(reads_contents=False), stored
+    if not stored.reading.reviews_guesses and stored.label == draft.data.spec.label:
+        given = given._replace(earlier_features=stored.features, resumed_task=stored.task_name)
+    return given, stored
 
 
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:

@@ -2,12 +2,17 @@
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.api.autoconfig.probes import probe_readings
+from sparkdl.api.autoconfig.selection import Selection
+from sparkdl.config.settings import RunOptions
+from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.ml import NeuralNetworkRegressor
+from tests.support.defaults import patch_options
 from tests.support.guesses.choices import describe_choices
 from tests.support.guesses.rules import INPUTS
 from tests.support.layouts import write_files
@@ -80,3 +85,26 @@ def test_spark_and_the_estimators_check_the_guesses(spark):
     assert len(fit(services).classes) == 25
     estimator = NeuralNetworkRegressor(featuresCol="x", labelCol="y", maxIter=1)
     assert not estimator.fit(amounts).trained.data.spec.columns
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [AMOUNTS, SERVICES, PAIRS, BASKETS])
+def test_a_run_and_a_model_keep_a_guess_that_was_not_reviewed(name, tmp_path):
+    rows = make_rows(name)
+    stored = {"data.features": ["x"], "data.task": "tagging" if name == BASKETS else None}
+    with pytest.MonkeyPatch.context() as patch:
+        patch_options(patch, RunOptions, guesses_features=False)
+        patch_options(patch, ReadingOptions, reviews_guesses=False)
+        resume = Selection.resume
+        patch.setattr(Selection, "resume", lambda self, _: resume(self, stored))
+        earlier = fit(rows, checkpoints=tmp_path / "steps")
+        earlier.save(tmp_path / "earlier")
+    assert summarize(earlier) != summarize(fit(rows))
+    resumed = fit(rows, epochs=2, checkpoints=tmp_path / "steps")
+    assert (summarize(resumed), len(resumed.history)) == (summarize(earlier), 2)
+
+    pq.write_table(rows, tmp_path / "rows.parquet")
+    command = ["train", f"--data={tmp_path}/rows.parquet", "--label=y", "--set=training.epochs=1"]
+    command += [f"--output={tmp_path}/model", "--set=training.backend=threads"]
+    assert main([*command, f"--set=model.weights={tmp_path}/earlier"]) == 0
+    assert summarize(sparkdl.load(tmp_path / "model")) == summarize(earlier)

@@ -180,7 +180,8 @@ def test_encoder_ignores_validation_and_zero_weight_rows(tmp_path: Any) -> None:
     text = fit_info(tmp_path, ["a", "b", "a", "zero", "held out", "held out"], **options)
     assert encode(text, ["a", "b", "zero", "held out"])[:, 0].tolist() == [2, 3, 1, 1]
     number = fit_info(tmp_path, [1.0, 3.0, 2.0, 500.0, 900.0, 900.0], Number(), **options)
-    np.testing.assert_allclose(encode(number, [2.0, 3.0])[:, 0], [0, 1 / np.std([1, 2, 3])], atol=1e-15)
+    weighted = np.array([1, 3, 3, 2])
+    np.testing.assert_allclose(encode(number, [2.0, 3.0])[:, 0], ([2, 3] - weighted.mean()) / weighted.std())
     assert text.class_counts == (2, 1)
 
 
