@@ -171,14 +171,12 @@ class Location:
             "damage the table or are deleted by its maintenance. Choose a path outside the table."
         )
 
-    def require_replaceable(self, key: str = "") -> None:
+    def require_replaceable(self) -> None:
         """Raise ConfigError if replacing this whole folder would delete a table or a part of one."""
-        self.require_outside_tables(key)
+        self.require_outside_tables()
         nested = find_nested_table(self.path, self.contents)
         if nested is not None:
-            raise ConfigError(
-                f"{key and key + ': '}Replacing {self} would delete {nested}. Move the table, or choose another path."
-            )
+            raise ConfigError(f"Replacing {self} would delete {nested}. Move the table, or choose another path.")
 
     def _detect_table_format(self, folder: str) -> str | None:
         for table_format, (log_folder, entry) in TABLE_LOGS.items():

@@ -164,12 +164,8 @@ def choose_search_metric(task: Task, loss: Loss, varies_loss: bool) -> str:
 
 
 def choose_metrics(info: DataInfo, requested: Sequence[Metric], loss: Loss) -> Sequence[Metric]:
-    """Return the metrics of a fit."""
-    return add_monitored_metric(requested, get_task(info, loss), loss)
-
-
-def add_monitored_metric(requested: Sequence[Metric], task: Task, loss: Loss) -> Sequence[Metric]:
     """Return the requested or default metrics, plus the one that early stopping monitors."""
+    task = get_task(info, loss)
     monitored = find_metric_matching_loss(task, unwrap_loss(loss))
     metrics = tuple(requested) or task.choose_metrics(loss)
     return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
