@@ -65,7 +65,7 @@ def render_user_api() -> Iterator[str]:
     yield "# User API\n"
     yield (
         "The functions and classes that train, score and tune models. The [extension API](extensions.md) has the base "
-        "classes for new components. Names on neither page keep working, but are not meant for new programs."
+        "classes for new components. Names on neither page can change in any release."
     )
     yield from _render_autodoc(API["user"])
 

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from sparkdl.data.shards.placement import Placement
     from sparkdl.data.shards.reader import ShardReader
     from sparkdl.data.shards.shard import ShardHandle
+    from sparkdl.data.spec import DataSpec
     from sparkdl.data.tabular.kinds.categories import Categories, Category, Words
     from sparkdl.data.tabular.kinds.chat import Chat
     from sparkdl.data.tabular.kinds.numeric import Number, Sequence
@@ -31,6 +32,7 @@ __all__ = [
     "Cutout",
     "DataFiles",
     "DataInfo",
+    "DataSpec",
     "Flip",
     "Image",
     "Number",

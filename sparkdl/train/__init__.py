@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
-    from sparkdl.train.callbacks.base import HistoryFile, StopAtValue, TimeBudget
-    from sparkdl.train.config import FitSpec
+    from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, HistoryFile, StopAtValue, TimeBudget
+    from sparkdl.train.callbacks.progress import Progress
+    from sparkdl.train.config import FitSpec, Training
     from sparkdl.train.history import History
     from sparkdl.train.loop import TrainingLoop
     from sparkdl.train.metrics import Metric
@@ -21,12 +22,16 @@ if TYPE_CHECKING:
 export_lazily(__name__)
 
 __all__ = [
+    "BestModel",
+    "Callback",
+    "EarlyStopping",
     "FitSpec",
     "History",
     "HistoryFile",
     "Metric",
     "MetricSet",
     "PartialResult",
+    "Progress",
     "ShardWorker",
     "StepResult",
     "StepRunner",
@@ -35,6 +40,7 @@ __all__ = [
     "StopAtValue",
     "TimeBudget",
     "TrainState",
+    "Training",
     "TrainingLoop",
     "apply_update",
 ]
