@@ -244,7 +244,7 @@ def _hash_identity(identity: str) -> str:
 def _iter_legacy_names(identity: str) -> Iterator[str]:
     """Yield the names that sparkdl 0.7.0, which stored no identity, may have given to this run's folder."""
     *data, settings = json.loads(identity)
-    if settings["data"]["defaults_version"] is None:
+    if "defaults_version" not in settings["data"]:  # which that release listed as omitted
         settings["data"]["defaults_version"] = settings["omitted"].setdefault("data", {})["defaults_version"] = 2
     for table in (settings["data"], *settings["data"].get("columns", {}).values()):
         unset = [key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default]
