@@ -155,11 +155,11 @@ def test_full_batch_training_skips_no_rows():
     assert plan({"x": n, "y": n}, {"valid_fraction": 0.0}, loss="mse", strategy="lbfgs").count_rows_in_step(0) == 66
 
 
-def test_fine_tuning_a_released_model_keeps_its_defaults():
+def test_fine_tuning_a_released_model_keeps_only_its_encodings():
     rows, weights = releases.make_rows().to_pandas(), releases.GOLDEN / "f2e516a/tabular/model"
     spec = {"features": ["a", "b", "color"], "label": "label"}
     task = plan(rows, spec, net="tabular", weights=weights)
-    assert (task.optimizer.lr, task.training.epochs, task.training.batch_size) == (5e-3, 25, 128)
+    assert (task.optimizer.lr, task.training.epochs, task.training.batch_size) == (0.015, 30, 32)
     assert (task.info.spec.category_dropout, task.info.spec.min_category_count) == (0, 1)
     assert plan(rows, spec | {"category_dropout": 5.0}, net="tabular", weights=weights).info.spec.category_dropout == 5
 
