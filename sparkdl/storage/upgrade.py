@@ -155,9 +155,8 @@ def _upgrade_model(model: dict[str, Any]) -> dict[str, Any]:
 
 def _mark_text_columns(data: Any, release: str | None) -> Any:
     """Copy a `DataInfo`, and name how the release that trained its language model or tagger has read the text."""
-    if not data or not any(
-        kind["kind"] in ("chat", "tagged_text") for kind in data["spec"].get("columns", {}).values()
-    ):
+    columns = (data or {}).get("spec", {}).get("columns", {})
+    if not any(kind["kind"] in ("chat", "tagged_text") for kind in columns.values()):
         return data
     data = copy.deepcopy(data)
     kinds = [*data["spec"]["columns"].values(), *(column["kind"] for column in data["preprocess"].get("table", ()))]
