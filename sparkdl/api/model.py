@@ -27,7 +27,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
-from sparkdl.api.training.presets import EXPORTERS
+from sparkdl.api.registries import EXPORTERS
 from sparkdl.codec.schema import NotSerializableError
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from sparkdl.api.specs import explain_unscaled_pixels
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import DataSpec
@@ -80,16 +81,6 @@ def explain_far_inputs(info: DataInfo, scales: Scales | None) -> str | None:
     return (
         f"networks train poorly on inputs that are far from unit scale: {', '.join(parts)}{more}. For a new model, set "
         "data.standardize = true, or omit data.scale and set training.recipe = true"
-    )
-
-
-def explain_unscaled_pixels(spec: DataSpec) -> str | None:
-    """Return a warning for pixels from 0 to 255, unless the spec has a `scale`, or a `mean` and `std` of that range."""
-    if not is_omitted(spec.scale) or not all(0 <= value <= 1 for value in (*(spec.mean or ()), *(spec.std or ()))):
-        return None
-    return (
-        "data.scale is not set, so the inputs stay far from unit scale. If the network or data.mean expects pixels "
-        "from 0 to 1, as after torchvision's ToTensor, set data.scale = 1 / 255. Otherwise set it to 1"
     )
 
 

@@ -23,11 +23,12 @@ from pyspark.sql import SparkSession
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend
+from sparkdl.api.specs import resolve_spec
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.base_models import identify_base_model
 from sparkdl.api.training.dataset import choose_inference
 from sparkdl.api.training.presets import Preset
-from sparkdl.api.training.request import FitRequest, resolve_spec
+from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint, find_starting_point
 from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend

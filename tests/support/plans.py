@@ -9,9 +9,10 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl import optim
+from sparkdl.api.specs import resolve_spec
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_for_data
-from sparkdl.api.training.request import resolve_arguments, resolve_spec
+from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots

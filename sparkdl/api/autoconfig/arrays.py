@@ -26,16 +26,6 @@ MAX_WORDS = 1024  # that are read of a text by default
 Measure = Callable[[], tuple[int, int]]  # returns the minimum and maximum length of the lists in all rows
 
 
-def expect_image_files(spec: DataSpec) -> DataSpec:
-    """Return the spec with which to open the data of a network that may take images.
-
-    The readers accept a folder of images, and complete the relative paths in a table, only for a declared image column.
-    `describe_arrays` then finds out what the column holds.
-    """
-    is_open = len(spec.features) == 1 and not spec.columns and not spec.numbers and spec.image == "none"
-    return replace(spec, image="encoded", shape=None) if is_open else spec
-
-
 def describe_lists(
     spec: DataSpec,
     dtype: pa.DataType,

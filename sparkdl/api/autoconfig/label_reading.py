@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.label_detection import detect_task, may_tag, request_tags
 from sparkdl.api.autoconfig.labels import collect_distinct
 from sparkdl.api.autoconfig.selection import Selection
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.autoconfig.targets import MAX_TAG_STRINGS, MAX_TAGS, add_tags, may_hold_tags
+from sparkdl.api.specs import expect_image_files
 from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss, resolve_position_loss
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.resume import CheckpointPlan

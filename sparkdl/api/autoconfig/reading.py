@@ -11,7 +11,7 @@ import pyarrow as pa
 from sparkdl.api.autoconfig import encodings
 from sparkdl.api.autoconfig.arrays import describe_lists
 from sparkdl.api.autoconfig.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
-from sparkdl.api.training.recipes.inputs import IMAGE_RULES
+from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import get_logical_type, is_text
 from sparkdl.data.label_kinds.selection import get_label_kind

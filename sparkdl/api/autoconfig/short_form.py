@@ -8,8 +8,6 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from sparkdl._text import format_names, match_name
 from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.folders import open_folder, select_split
@@ -18,12 +16,11 @@ from sparkdl.api.autoconfig.label_detection import request_tags
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
 from sparkdl.api.autoconfig.stored import restore_structure
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.specs import list_names, merge_keywords, resolve_spec
 from sparkdl.api.training.display import title_network
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
-from sparkdl.api.training.keywords import require_agreement
 from sparkdl.api.training.recipes.selection import name_network
-from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.settings import FitSettings, resolve_component
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.config.sections import DataConfig
@@ -31,7 +28,6 @@ from sparkdl.credentials import redact
 from sparkdl.data.schema import advise_on_header
 from sparkdl.data.source.array_pairs import FEATURES
 from sparkdl.data.source.base import Source
-from sparkdl.data.source.frames import is_instance
 from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
 from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -45,7 +41,6 @@ from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (
     NETWORK_TASKS,
-    TASKS,
     choose_task,
     find_implied_task,
     find_named_task,
@@ -125,7 +120,7 @@ def complete_call(data: Source, valid: Any, passed: GivenArguments) -> Call:
     is_path = data.path is not None
     options = spec.to_dict() if is_path and isinstance(spec, DataSpec) else spec
     named = {**options, **passed.columns} if isinstance(options, Mapping) else passed.columns
-    labels = _list_names(named.get("label", ()))
+    labels = list_names(named.get("label", ()))
     folder = open_folder(data.data, labels, is_required=not is_described) if is_path else None
     if folder is None:
         return _complete_arguments(data, passed, valid is not None, {})._replace(valid=valid)
@@ -144,7 +139,7 @@ def _complete_arguments(
 ) -> Call:
     """Complete the network, the spec and the loss. `implied` holds the spec options that a folder layout implies."""
     net, spec, keywords, exclude, loss, classes, weights, read_settings = passed
-    excluded = [] if exclude is None else _list_names(exclude)
+    excluded = [] if exclude is None else list_names(exclude)
     names_features = spec is not None and (not isinstance(spec, Mapping) or "features" in spec)
     if spec is not None and names_features and not keywords and not excluded:
         resolved = resolve_spec(spec)
@@ -155,7 +150,7 @@ def _complete_arguments(
             return Call(data, net, resolved, loss)
         if resolved.task_state is not None:
             raise ConfigError(f"The task {resolved.task_name} has no default network. Pass net.")
-    options = _merge_keywords(spec, keywords)
+    options = merge_keywords(spec, keywords)
     stored = restore_structure(weights)
     if "task" in keywords:
         _check_loss(options["task"], resolve_component("loss", stored.get("loss") if loss is None else loss))
@@ -191,33 +186,6 @@ def _check_loss(task: str, loss: Any) -> None:
         raise ConfigError(
             f"The loss must suit task={task!r}; got {type(loss).__name__}, which is for {implied}. Remove one of them."
         )
-
-
-def _list_names(names: Any) -> list[str]:
-    """Return column names as a list of strings. pandas also allows numbers as names."""
-    is_single = isinstance(names, str) or not isinstance(names, Iterable)
-    return [str(name) for name in ([names] if is_single else names)]
-
-
-def _merge_keywords(spec: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `DataSpec` that `spec` and the keywords set. Raise ConfigError if they disagree."""
-    resolved = None if isinstance(spec, Mapping | None) else resolve_spec(spec)
-    if resolved is not None and resolved.task_state is not None:  # which `to_dict` would drop
-        raise ConfigError(
-            f"A spec for {resolved.task_name} names its own columns. Remove label, features, exclude and task."
-        )
-    options = dict(spec or {}) if resolved is None else resolved.to_dict()
-    if options.get("target") == "values":
-        options.setdefault("task", "regression")
-    for name, value in keywords.items():
-        is_column = is_instance(value, "pandas", "Series") or is_instance(value, "pyspark.sql", "Column")
-        if is_column or (name == "label" and isinstance(value, np.ndarray)):
-            raise ConfigError(f"{name} must be a name; got a {type(value).__name__}. For arrays, write fit((x, y)).")
-        names = [match_name(str(value), TASKS)] if name == "task" else _list_names(value)
-        if options.get(name) is not None:
-            require_agreement(name, names, "spec", _list_names(options[name]))
-        options[name] = names[0] if len(names) == 1 and name != "features" else names
-    return options
 
 
 def _continue_model(

@@ -11,16 +11,17 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
-from sparkdl.api.torch.modules import (
-    _check_feature,
-    _check_preprocessing,
-    _declare_inputs,
-    _list_declared_shapes,
-    _recognize_images,
+from sparkdl.api.importing.binding import (
+    check_feature,
+    check_preprocessing,
+    declare_inputs,
+    list_declared_shapes,
+    recognize_images,
 )
+from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
+from sparkdl.api.registries import IMAGE_RULES
+from sparkdl.api.specs import explain_unscaled_pixels
 from sparkdl.api.training.columns import Column, describe_columns
-from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.data import DataInfo, Number, PaddedTensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.preprocess import Preprocess
@@ -31,7 +32,6 @@ from sparkdl.data.stats.finalize import build_channel_normalizer
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import ColumnStats, TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
-from sparkdl.defaults.scaling import explain_unscaled_pixels
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, OperatorGraph
 from sparkdl.nn.operators.program import Argument
@@ -78,11 +78,11 @@ def describe_features(spec: DataSpec, example: Any, guesses: Mapping[str, Argume
         columns = [_assume_column(name, spec, guesses.get(name, Argument(name, ()))) for name in spec.features]
     else:
         rows = _convert_example(example, unlabeled)
-        found = _recognize_images(rows, unlabeled, None)
+        found = recognize_images(rows, unlabeled, None)
         spec = replace(spec, image=found.image, shape=found.shape, pixel_range=found.pixel_range)
-        columns = describe_columns(rows, found, spec.features, _list_declared_shapes(spec))
-    _check_preprocessing(spec)
-    return IMAGE_RULES["cropping"](spec, None), [_check_feature(column, spec) for column in columns]
+        columns = describe_columns(rows, found, spec.features, list_declared_shapes(spec))
+    check_preprocessing(spec)
+    return IMAGE_RULES["cropping"](spec, None), [check_feature(column, spec) for column in columns]
 
 
 def _convert_example(example: Any, spec: DataSpec) -> Any:
@@ -94,7 +94,7 @@ def _convert_example(example: Any, spec: DataSpec) -> Any:
 
 
 def _assume_column(name: str, spec: DataSpec, guess: Argument) -> Column:
-    shape = _list_declared_shapes(spec).get(name)
+    shape = list_declared_shapes(spec).get(name)
     varies = isinstance(spec.columns.get(name), PaddedTensor) or (shape is None and guess.varying_axis is not None)
     element: Any = guess.dtype if shape is None else "float"
     if varies:
@@ -105,7 +105,7 @@ def _assume_column(name: str, spec: DataSpec, guess: Argument) -> Column:
 def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph) -> DataInfo:
     """Build the `DataInfo`, including the preprocessing, for feature columns that are the inputs of `graph`."""
     spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
-    spec = _declare_inputs(spec, features, graph, spec.dtype)
+    spec = declare_inputs(spec, features, graph, spec.dtype)
     if spec.columns:
         no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
         kinds: list[Any] = [spec.columns[name] for name in spec.features]

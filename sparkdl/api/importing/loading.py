@@ -12,7 +12,7 @@ from sparkdl._hints import OTHER_WAY, PRETRAINED_KEYWORDS, explain_unsupported_k
 from sparkdl._typing import Label
 from sparkdl.api.inference.open_columns import OPEN
 from sparkdl.api.model import TrainedModel, is_onnx_file
-from sparkdl.api.training.presets import EXPORTERS, LOADERS
+from sparkdl.api.registries import EXPORTERS, LOADERS
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_torch_module

@@ -10,12 +10,11 @@ import numpy as np
 
 from sparkdl._hints import OTHER_WAY
 from sparkdl._typing import Label
-from sparkdl.api.autoconfig.short_form import _merge_keywords
 from sparkdl.api.importing.columns import describe_data
 from sparkdl.api.importing.onnx_files import import_onnx_model, read_onnx_file
 from sparkdl.api.importing.outputs import describe_outputs
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.request import resolve_spec
+from sparkdl.api.specs import merge_keywords, resolve_spec
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Model
@@ -69,7 +68,7 @@ def import_model(
 def _complete_spec(spec: Any, features: Any, label: str | None, default_features: Sequence[str]) -> DataSpec:
     bound = None if features is None else DataSpec(features)
     keywords = {"features": bound and bound.features, "label": label}
-    options = _merge_keywords(spec, {key: value for key, value in keywords.items() if value is not None})
+    options = merge_keywords(spec, {key: value for key, value in keywords.items() if value is not None})
     if bound is not None and bound.arguments:
         options["arguments"] = bound.arguments
     return resolve_spec({"features": default_features, "label": "label"} | options)

@@ -11,8 +11,8 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.importing.binding import describe_onnx_network
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
-from sparkdl.api.torch.modules import _describe_onnx_network
 from sparkdl.api.training.columns import Column
 from sparkdl.data import PaddedTensor
 from sparkdl.data.spec import DataSpec
@@ -67,7 +67,7 @@ def import_onnx_model(
     net = imported.to_layer()
     record = get_import_record(net)
     assert record is not None
-    spec, graph = _describe_onnx_network(record, spec)
+    spec, graph = describe_onnx_network(record, spec)
     rows = np.random.default_rng(0).integers(0, 2, (3, *imported.in_shape)).astype(np.float32)  # also valid indices
     sample = Model(net, MSE(), imported.in_shape).predict_raw(imported.params, rows)
     return Network(net, graph, sample, split_final_activation(net)[1] == Sigmoid()), spec, features

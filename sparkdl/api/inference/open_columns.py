@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
-from sparkdl.api.training.presets import BINDERS
+from sparkdl.api.registries import BINDERS
 from sparkdl.data import DataInfo
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.text.encoders import is_finished

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._plotting import create_subplots, escape_label, save_figure
+from sparkdl._plotting import create_subplots, escape_label
 from sparkdl._text import format_table, mark_macro
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
@@ -22,6 +22,7 @@ from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_REPEATS, check_limit, check_memory
+from sparkdl.storage.figures import save_figure
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.train.metrics.metric_set import find_metric_for_loss

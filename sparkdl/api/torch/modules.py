@@ -14,37 +14,40 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Label, Shape
-from sparkdl.api.autoconfig.arrays import expect_image_files
+from sparkdl._typing import Label
 from sparkdl.api.autoconfig.label_reading import resolve_mask_loss, resolve_multilabel_target
+from sparkdl.api.importing.binding import (
+    check_feature,
+    check_preprocessing,
+    declare_inputs,
+    describe_onnx_network,
+    list_declared_shapes,
+    recognize_images,
+    take_channels_last,
+)
 from sparkdl.api.torch._labels import follow_label_names
 from sparkdl.api.torch._tasks import describe_step_loss, keep_function_task, needs_probabilities
 from sparkdl.api.training.columns import (
     Column,
     describe_columns,
     has_positions,
-    open_task_examples,
     read_unscaled_rows,
-    scales_arrays,
 )
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss, resolve_position_loss, takes_whole_masks
-from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.settings import FitSettings, resolve_loss
 from sparkdl.config.choices import INFERRED_ARGUMENTS, ModelConfig, allow_model_function_import, find_model_builder
-from sparkdl.data import Number, PaddedTensor, Tensor
-from sparkdl.data.io.arrow import get_logical_type, is_list
+from sparkdl.data import PaddedTensor
+from sparkdl.data.io.arrow import is_list
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, reraise_as
 from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax, SoftmaxCrossEntropy
-from sparkdl.nn.imported import ImportRecord, get_import_record
+from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.losses.function import FunctionLoss
-from sparkdl.nn.operators.program import REFERENCE, Argument, Step
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module, list_overrides
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.nn.transforms.logits import split_final_activation
-from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 from sparkdl.tasks.registry import choose_task, is_fallback_loss, predicts_probabilities, takes_classes, takes_logits
 from sparkdl.train.metrics import AUC, Accuracy
 
@@ -168,7 +171,7 @@ def _find_imported_graph(net: Any, spec: DataSpec) -> tuple[DataSpec, OperatorGr
     if record.warning:
         log.warning("%s", record.warning)
     if record.is_whole:
-        return _describe_onnx_network(record, spec)
+        return describe_onnx_network(record, spec)
     return spec if spec.target_mean is not None else replace(spec, standardize_target=False), None
 
 
@@ -222,7 +225,7 @@ def _adapt_to_graph(
     """
     spec, settings, classes, _ = arguments
     if data is not None and get_import_record(settings.net) is None:
-        spec = _recognize_images(data, spec, graph)
+        spec = recognize_images(data, spec, graph)
     features, labels = _describe_features_and_labels(data, spec)
     is_mask = any(label.is_mask for label in labels)
     is_function = callable(settings.loss) and not getattr(settings.loss, "__module__", "").startswith(LIBRARIES)
@@ -278,29 +281,18 @@ def _adapt_to_graph(
     is_binary = predicts_probabilities(loss) and math.prod(predictions or ()) == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
     spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
-    spec = _declare_inputs(spec, features, graph, settings.training.dtype)
+    spec = declare_inputs(spec, features, graph, settings.training.dtype)
     net = settings.net if get_import_record(settings.net) else graph
     return Adapted(spec, replace(settings, net=net, loss=loss, metrics=metrics), classes, imported)
-
-
-def _recognize_images(data: Any, spec: DataSpec, graph: OperatorGraph | None) -> DataSpec:
-    """Return the spec with the options that a single feature column of image files needs. A graph fixes their size."""
-    if (expected := expect_image_files(spec)) is spec or (graph is not None and len(graph.in_shape) != 3):
-        return spec
-    sized = spec if graph is None else replace(spec, shape=spec.shape or graph.in_shape)
-    source = open_task_examples(data, spec).select(expected)
-    for field in source.get_fields(spec.features):
-        sized = IMAGE_RULES["files"](sized, source, get_logical_type(field.type), None, MAX_IMAGE_SIDE)
-    return spec if sized.image == "none" else sized
 
 
 def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Column], list[Column]]:
     """Return the feature and the label columns. The labels of an autoencoder are its features."""
     if data is None:
         raise ConfigError("A PyTorch module is imported for the columns of its training data. Set data.train.")
-    _check_preprocessing(spec)
-    columns = describe_columns(data, spec, [*spec.features, *spec.label_columns], _list_declared_shapes(spec))
-    features = [_check_feature(column, spec) for column in columns[: len(spec.features)]]
+    check_preprocessing(spec)
+    columns = describe_columns(data, spec, [*spec.features, *spec.label_columns], list_declared_shapes(spec))
+    features = [check_feature(column, spec) for column in columns[: len(spec.features)]]
     labels = columns[len(spec.features) :]
     task = choose_task(spec, None)
     if labels and (shape := task.find_mask_shape(spec, features[0].shape, labels[0].shape)) is not None:
@@ -326,7 +318,7 @@ def _complete_import(
     """Return the graph to train and the settings with the module's dtype. Prepare `imported` for its verification."""
     graph = imported.graph
     if imported.takes_channels_first:
-        graph, imported.plain_net = (_take_channels_last(g, features[0].shape) for g in (graph, imported.plain_net))
+        graph, imported.plain_net = (take_channels_last(g, features[0].shape) for g in (graph, imported.plain_net))
     if imported.is_double and settings.training.precision != "bfloat16":
         settings = replace(settings, training=replace(settings.training, dtype="float64"))
     if settings.training.dtype == "float32" and not graph.pads_inputs:
@@ -355,21 +347,6 @@ def _check_loss(loss: Loss | None, spec: DataSpec, graph: OperatorGraph) -> None
             "Outputs that vary in length need one PyTorch loss or function, such as torch.nn.CrossEntropyLoss(); got "
             f"{'none' if loss is None else type(loss).__name__}. Pass one, or pool the outputs."
         )
-
-
-def _describe_onnx_network(record: ImportRecord, spec: DataSpec) -> tuple[DataSpec, OperatorGraph]:
-    """Return the spec with the network's input shape, and a graph without steps that has its inputs and outputs."""
-    if spec.shape is not None and tuple(spec.shape) != tuple(record.in_shape):
-        raise ConfigError(
-            f"data.shape must be the imported network's input shape {record.in_shape}; got {spec.shape}. For images "
-            "(height, width, channels), import the file with channels_last=True."
-        )
-    shapes = record.inputs if len(record.inputs) == len(spec.features) else (record.in_shape,)
-    if len(shapes) == 1 and not spec.columns and spec.numbers is None:
-        spec = replace(spec, shape=record.in_shape or None)
-    inputs = [Argument(f"input:{i}", shape) for i, shape in enumerate(shapes)]
-    outputs = [Argument(f"output:{i}", shape) for i, shape in enumerate(record.outputs)]
-    return spec, OperatorGraph(inputs, outputs, (), ())
 
 
 def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:
@@ -438,100 +415,6 @@ def _can_bind(function: Callable[..., Any], *args: Any) -> bool:
     except (TypeError, ValueError):
         return False
     return True
-
-
-def _check_preprocessing(spec: DataSpec) -> None:
-    if spec.target_mean is not None or spec.target_center is not None:
-        raise ConfigError(
-            "The targets of a PyTorch module are not rescaled, so data.target_mean and data.target_center do not "
-            "apply. Remove them, and scale the label column instead."
-        )
-    if spec.image != "none" and spec.shape is None:
-        raise ConfigError("A PyTorch module needs the size of its images. Set data.shape to (height, width, channels).")
-    for name, kind in [*spec.columns.items(), ("data.numbers", spec.numbers or Number())]:
-        is_plain_number = isinstance(kind, Number) and kind.scale not in ("bins", "asinh")
-        if not (is_plain_number or isinstance(kind, Tensor | PaddedTensor)):
-            raise ConfigError(
-                'A PyTorch module takes the column kinds "tensor", "padded_tensor" and "number" without bins or '
-                f"asinh; {name!r} has {kind}. Encode the column first, for example with StringIndexer."
-            )
-
-
-def _list_declared_shapes(spec: DataSpec) -> dict[str, Shape]:
-    shapes = {name: kind.shape for name, kind in spec.columns.items() if isinstance(kind, Tensor)}
-    return {spec.features[0]: spec.shape, **shapes} if spec.shape and len(spec.features) == 1 else shapes
-
-
-def _check_feature(column: Column, spec: DataSpec) -> Column:
-    """Return a feature column with the type that its declaration gives it. Raise DataError if it is not numeric."""
-    kind = spec.columns.get(column.name)
-    element = column.element
-    shape = column.shape
-    if isinstance(kind, PaddedTensor):
-        if not column.lengths:
-            raise DataError(f"column {column.name!r} has type {column.arrow_type}, but must hold lists of numbers.")
-        shape = (shape[0], *kind.shape)
-    if isinstance(kind, Tensor | PaddedTensor):
-        element = kind.dtype if kind.dtype in ("int64", "bool") else "float"
-    elif kind is not None or spec.image != "none":
-        element = "float"
-    elif element in ("string", "other"):
-        raise DataError(
-            f"column {column.name!r} has type {column.arrow_type}, but a PyTorch module takes numbers or arrays of "
-            "numbers. Convert it first, for example with StringIndexer or a tokenizer."
-        )
-    elif scales_arrays(spec) and len(spec.features) == 1:
-        element = "float"
-    return column._replace(element=element, shape=shape)
-
-
-def _take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:
-    """Let a network for images (C, H, W) take them as they are decoded and augmented, (H, W, C)."""
-    name = f"{graph.inputs[0].name}:channels_last"
-    first = Step(graph.inputs[0].name, "permute", (REFERENCE + name, (0, 3, 1, 2)))
-    changed = replace(graph.map_steps(lambda steps: (first, *steps)), inputs=[Argument(name, shape)])
-    return changed.with_initial_values(vars(graph)["_initial_values"])
-
-
-def _declare_inputs(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph, float_dtype: Any) -> DataSpec:
-    """Return a spec whose features are the graph's inputs: one array of floats, or else one `Tensor` per column."""
-    owners = _match_columns_to_inputs(features, graph.inputs)
-    if owners is None:
-        raise ConfigError(
-            f"The network takes inputs of the shapes {[x.shape for x in graph.inputs]} per row; the columns "
-            f"{', '.join(spec.features)} have {[column.shape for column in features]}. Correct data.features."
-        )
-    is_one_array = len(graph.inputs) == 1 and not graph.pads_inputs and not (features[1:] and features[0].shape)
-    if is_one_array and graph.inputs[0].dtype == "float" and not spec.columns and spec.numbers is None:
-        return replace(spec, shape=spec.shape or features[0].shape or None)
-    if scales_arrays(spec) or (spec.shape and len(graph.inputs) > 1):
-        raise ConfigError(
-            "data.standardize, data.mean, data.scale and data.shape apply to a single input of floats, without "
-            "data.columns. Give a single array its shape with data.shape instead, or remove them. In data.columns, "
-            'the kind "number" standardizes a scalar column.'
-        )
-    kinds: dict[str, Any] = {}
-    for column, x in zip(features, owners, strict=True):
-        dtype: Any = float_dtype if x.dtype == "float" else "bool" if x.dtype == "bool" else "int64"
-        is_number = x.dtype == "float" and not column.shape
-        kinds[column.name] = spec.numbers if spec.numbers and is_number else Tensor(column.shape, dtype)
-        if x.varying_axis is not None:
-            kinds[column.name] = PaddedTensor(x.shape[1:], dtype, x.padding)
-    if spec.numbers is not None and spec.numbers not in kinds.values():
-        raise ConfigError("data.numbers applies to scalar inputs of floats, but the module has none. Remove it.")
-    return replace(spec, columns=kinds | dict(spec.columns), numbers=None, shape=None)
-
-
-def _match_columns_to_inputs(features: Sequence[Column], inputs: Sequence[Argument]) -> list[Argument] | None:
-    """Return the input of each column, or None unless each input is one column or several of the same shape."""
-    owners: list[Argument] = []
-    for x in inputs:
-        shape = features[len(owners)].shape if len(owners) < len(features) else ()
-        count, rest = divmod(math.prod(x.shape), math.prod(shape)) if x.varying_axis is None else (1, 0)
-        if rest or [column.shape for column in features[len(owners) :][:count]] != [shape] * count:
-            return None
-        owners += [x] * count
-    return owners if len(owners) == len(features) else None
 
 
 def _list_class_indices(label: Column, loss: Loss | None, graph: OperatorGraph) -> Sequence[Label] | None:

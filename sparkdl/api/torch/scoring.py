@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from sparkdl.api.importing.binding import take_channels_last
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
 from sparkdl.api.torch._arguments import import_module
-from sparkdl.api.torch.modules import _take_channels_last
 from sparkdl.api.training.columns import Column
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
@@ -57,7 +57,7 @@ def _import_network(
     with prepare_module(follow_predict_step(module, spec), output, allows_training=allows_training) as prepared:
         imported, _ = import_module(prepared, spec.for_scoring(), features, (), None)
         sample = verify_predictions(imported)
-    graph = _take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph
+    graph = take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph
     names = dict(module.named_parameters()).keys()
     variables = graph.variables
     if all(v.role != "parameter" for v in variables):  # the module is frozen, but `quantized` converts only parameters

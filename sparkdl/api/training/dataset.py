@@ -13,14 +13,15 @@ from functools import partial
 from typing import Any, cast
 
 from sparkdl._counting import show_count
-from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.autoconfig.encodings import INFERRED
 from sparkdl.api.autoconfig.label_reading import resolve_multilabel_target
 from sparkdl.api.autoconfig.reading import infer_columns, infer_label_unit
+from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.sources import broadcast, create_backend, select_splits
+from sparkdl.api.specs import expect_image_files
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows
-from sparkdl.api.training.recipes.inputs import IMAGE_RULES, choose_input_recipe
+from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.recipes.selection import flatten_network
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder

@@ -8,9 +8,10 @@ from typing import Any
 
 from sparkdl.api.autoconfig.short_form import Call
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.specs import resolve_spec
 from sparkdl.api.training.fit import run_fit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
-from sparkdl.api.training.request import list_given_values, resolve_spec
+from sparkdl.api.training.request import list_given_values
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_training_options
 from sparkdl.config import Config

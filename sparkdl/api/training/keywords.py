@@ -8,6 +8,7 @@ from dataclasses import fields, replace
 from typing import Any
 
 from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT
+from sparkdl.api.specs import require_agreement
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
 from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
@@ -78,11 +79,3 @@ def keep_recipe(training: Training, optimizer: Any, weights: Any) -> Training:
     sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
     fine_tunes = optimizer is None and weights is not None
     return replace(training, recipe=True) if (sets_keys or fine_tunes) and training.recipe is None else training
-
-
-def require_agreement(name: str, value: object, argument: str, other: object) -> None:
-    """Raise ConfigError unless the keyword `name` has the value that `argument` gives to the same setting."""
-    if value is not other and value != other:
-        raise ConfigError(
-            f"{name} must have one value; got {name}={value!r}, and {other!r} in {argument}. Remove one of them."
-        )

@@ -66,15 +66,6 @@ RECIPES = LazyRegistry[Callable[..., Preset]](
         PRETRAINED: "sparkdl.apps.text.named_models:NamedModel",
     }
 )
-BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
-LOADERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.hub_models:load_finished_model"})
-EXPORTERS = LazyRegistry[Callable[..., Any]](
-    {
-        "transformers": "sparkdl.apps.text.hub_exports:save_pretrained",
-        "spark_ml": "sparkdl.ml._wrapping:wrap_as_stage",
-        "pipelines": "sparkdl.ml._wrapping:accept_models_as_stages",
-    }
-)
 
 
 def find_hyperparameter_preset(model: ModelConfig) -> Preset | None:

@@ -18,6 +18,7 @@ from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_labe
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
+from sparkdl.api.specs import resolve_spec
 from sparkdl.api.torch.lightning import CONFIGURED, follow_lightning
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.training._loss_groups import GROUPS, fill_groups
@@ -46,7 +47,7 @@ from sparkdl.strategies import Auto, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.traits import get_traits, is_built_in
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.registry import choose_task, describe_histories, lacks_label, match_task_and_network
+from sparkdl.tasks.registry import choose_task, lacks_label, match_task_and_network
 from sparkdl.train import Metric
 from sparkdl.train.step.distillation import Teacher
 
@@ -264,16 +265,6 @@ def _check_refit(spec: DataSpec, settings: FitSettings) -> None:
                 f"data.valid_time trains its final model without validation rows, so it excludes {name}. Mark the "
                 "latest rows with data.valid_column instead."
             )
-
-
-def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:
-    """Convert the `spec` argument of `fit`."""
-    if isinstance(spec, HistorySpec):
-        return describe_histories(spec)
-    resolved: DataSpec | None = convert_argument_to_config(DataSpec, spec, "spec")
-    if resolved is None:
-        raise ConfigError('spec must name the columns; got None. Pass, for example, DataSpec(["a", "b"], "label").')
-    return resolved
 
 
 def to_checkpoint_plan(value: object) -> CheckpointPlan | None:

@@ -10,7 +10,6 @@ import argparse
 import json
 from collections.abc import Sequence
 
-from sparkdl._plotting import complete_plot_path, is_plot
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._output_files import check_output_file, list_inputs
 from sparkdl.cli.command import (
@@ -24,6 +23,7 @@ from sparkdl.cli.command import (
 from sparkdl.cli.job import open_splits
 from sparkdl.config import load
 from sparkdl.planner.planning import plan
+from sparkdl.storage.figures import complete_plot_path, is_plot
 from sparkdl.storage.files import LocalFiles
 from sparkdl.train.callbacks.progress import Progress
 

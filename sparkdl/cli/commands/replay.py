@@ -9,7 +9,7 @@ import argparse
 import posixpath
 from collections.abc import Sequence
 
-from sparkdl._plotting import create_subplots, is_plot, render_figure
+from sparkdl._plotting import create_subplots
 from sparkdl.cli._output_files import check_output_file, list_inputs
 from sparkdl.cli.command import (
     add_config_options,
@@ -22,6 +22,7 @@ from sparkdl.cli.commands.retrain import check_json_option, open_output_filesyst
 from sparkdl.config import load
 from sparkdl.errors import ConfigError
 from sparkdl.lake import replay
+from sparkdl.storage.figures import is_plot, render_figure
 
 PLOT_FORMATS = ("png", "svg", "pdf")
 

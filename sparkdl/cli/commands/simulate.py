@@ -11,11 +11,11 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from sparkdl._plotting import complete_plot_path, is_plot
 from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli.command import add_config_options, add_overwrite_option, create_parser, parse_worker_counts
 from sparkdl.config import load
 from sparkdl.planner.scaling import format_scaling_table, simulate_scaling
+from sparkdl.storage.figures import complete_plot_path, is_plot
 from sparkdl.storage.files import LocalFiles
 
 

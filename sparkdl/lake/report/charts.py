@@ -8,10 +8,11 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from sparkdl._plotting import create_subplots, escape_label, save_figure
+from sparkdl._plotting import create_subplots, escape_label
 from sparkdl.dashboard.axis import Axis
 from sparkdl.lake.report.rendering import render_template
 from sparkdl.lake.validation.distribution import HistogramComparison
+from sparkdl.storage.figures import save_figure
 
 # Vertical positions are in pixels and horizontal ones in percent, so a chart fills any width without scaling its text.
 HEIGHT = 180

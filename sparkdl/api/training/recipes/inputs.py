@@ -77,14 +77,6 @@ class InputRecipe:
 
 
 INPUT_RECIPES = LazyRegistry[InputRecipe]({"table": InputRecipe(), "text": "sparkdl.apps.text.inputs:TEXT_INPUTS"})
-# For networks that train on pixels.
-IMAGE_RULES = LazyRegistry[Any](
-    {
-        "files": "sparkdl.apps.images.files:describe_images",
-        "cropping": "sparkdl.apps.images.files:choose_cropping",
-        "augmentations": "sparkdl.apps.images.invariance:choose_augmentations",
-    }
-)
 
 
 def choose_input_recipe(data: DataSpec | DataInfo) -> InputRecipe:

@@ -1,0 +1,26 @@
+"""The functions of applications that a trained model calls. They are imported on first use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sparkdl.lazy import LazyRegistry
+
+BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
+LOADERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.hub_models:load_finished_model"})
+EXPORTERS = LazyRegistry[Callable[..., Any]](
+    {
+        "transformers": "sparkdl.apps.text.hub_exports:save_pretrained",
+        "spark_ml": "sparkdl.ml._wrapping:wrap_as_stage",
+        "pipelines": "sparkdl.ml._wrapping:accept_models_as_stages",
+    }
+)
+# For networks that train on pixels.
+IMAGE_RULES = LazyRegistry[Any](
+    {
+        "files": "sparkdl.apps.images.files:describe_images",
+        "cropping": "sparkdl.apps.images.files:choose_cropping",
+        "augmentations": "sparkdl.apps.images.invariance:choose_augmentations",
+    }
+)
