@@ -14,13 +14,13 @@ from typing import Any, get_type_hints
 
 from docs.flag_reference import render_flags
 from sparkdl import config, errors
-from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
-from sparkdl.codec.schema import ClassRegistry
+from sparkdl._base.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
+from sparkdl._base.codec.schema import ClassRegistry
+from sparkdl._base.versions import tomllib
 from sparkdl.config.choices import SCHEMA
 from sparkdl.nn.zoo import ZOO
 from sparkdl.strategies.compatibility import CONFLICTS
 from sparkdl.strategies.registry import STRATEGIES
-from sparkdl.versions import tomllib
 
 PACKAGE = Path(errors.__file__).parent
 API = tomllib.loads(Path(__file__).with_name("api.toml").read_text(encoding="utf-8"))

@@ -19,7 +19,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from sparkdl.versions import tomllib
+from sparkdl._base.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / ".venv-extras"

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from sparkdl import versions
-from sparkdl.lazy import export_lazily
+from sparkdl._base import versions
+from sparkdl._base.lazy import export_lazily
 
 versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
 

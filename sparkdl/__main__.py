@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from sparkdl import __version__
-from sparkdl._text import format_suggestion, format_table
+from sparkdl._base.text import format_suggestion, format_table
 from sparkdl.cli.commands import COMMANDS
 
 ANNOUNCED = ("train", "predict", "evaluate", "report")  # these print a line before their slow imports

@@ -15,9 +15,9 @@ from pathlib import Path
 import numpy as np
 
 from sparkdl import nn, optim
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.comm import compress, gossip
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import zoo
 from sparkdl.nn.operators.program import Argument, Step, Variable
 from sparkdl.optim import DiLoCo

@@ -137,6 +137,6 @@ def digits(spark: SparkSession, digits_folder: Path) -> tuple[DataFrame, DataFra
 @pytest.fixture(autouse=True)
 def _forget_secrets() -> None:
     """Keep one test's passwords from being masked in the messages of the next."""
-    from sparkdl import credentials
+    from sparkdl._base import credentials
 
     credentials._known_secrets.clear()

@@ -34,7 +34,7 @@ import pyarrow.parquet as pq
 from bench.data.folder import require_data
 from bench.deep.text import MINILM, RESNET, cpu_seconds, read
 from sparkdl import pretrained
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.train.step import allocator
 
 MINILM_ONNX, DINOV2 = "Xenova/all-MiniLM-L6-v2", "facebook/dinov2-small"

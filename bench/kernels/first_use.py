@@ -19,7 +19,7 @@ import time
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._text import format_table
+from sparkdl._base.text import format_table
 from sparkdl.compiled import kernel_status
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import Adam

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection import uncertainty
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.config.retraining import PromotionRulesConfig

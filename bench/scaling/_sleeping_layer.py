@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn import Ctx, Layer, Params
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec

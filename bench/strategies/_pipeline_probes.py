@@ -10,7 +10,7 @@ from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.nn import Ctx, Grads, Layer, Params
 from sparkdl.nn.initializers import Zeros

@@ -11,7 +11,7 @@ import torch
 from torch import nn as tnn
 
 from sparkdl import nn
-from sparkdl.inputs import Input, Inputs
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.nn import zoo
 
 __all__ = ["SUITE", "Entry", "t_zoo_resnet20"]

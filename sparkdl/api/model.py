@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 
-from sparkdl._hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
-from sparkdl._text import build_attribute_error
-from sparkdl._typing import Array, Label
+from sparkdl._base.codec.schema import NotSerializableError
+from sparkdl._base.fields import check_choice
+from sparkdl._base.hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
+from sparkdl._base.text import build_attribute_error
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.custom_code import has_custom_code
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
 from sparkdl.api.inference import embeddings
@@ -28,7 +30,6 @@ from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.registries import EXPORTERS
-from sparkdl.codec.schema import NotSerializableError
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
@@ -45,7 +46,6 @@ from sparkdl.data.text.encoders import (
 )
 from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidTypeError, InvalidValueError, ModelFormatError, reraise_as
-from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer

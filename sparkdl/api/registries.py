@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sparkdl.lazy import LazyRegistry
+from sparkdl._base.lazy import LazyRegistry
 
 BINDERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.input_columns:read_suitable_columns"})
 LOADERS = LazyRegistry[Callable[..., Any]]({"transformers": "sparkdl.apps.text.hub_models:load_finished_model"})

@@ -9,6 +9,8 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
+from sparkdl._base.limits import MAX_WORKERS, check_limit
+from sparkdl._base.resources import available_cpus
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, Placement
@@ -23,8 +25,6 @@ from sparkdl.data.tabular.encoder import Preparation
 from sparkdl.data.text.detection import SAMPLE_ROWS
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.limits import MAX_WORKERS, check_limit
-from sparkdl.resources import available_cpus
 
 Master = Literal["threads", "processes"]
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._text import match_name
+from sparkdl._base.omissions import is_omitted
+from sparkdl._base.text import match_name
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import (

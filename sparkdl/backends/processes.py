@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from sparkdl._security import get_security
+from sparkdl._base.security import get_security
 from sparkdl.backends.base import (
     BroadcastRef,
     GroupMembership,

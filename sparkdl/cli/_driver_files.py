@@ -15,12 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from sparkdl._security import read_security
+from sparkdl._base.resources import is_cluster_driver, list_local_dirs
+from sparkdl._base.security import read_security
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.cli.command import _apply_launch_properties, start_session
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.resources import is_cluster_driver, list_local_dirs
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.filesystems import is_remote
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
-from sparkdl._security import HADOOP_PREFIX
+from sparkdl._base.security import HADOOP_PREFIX
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_env
 from sparkdl.errors import ConfigError
 

@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 
 import pyarrow as pa
 
-from sparkdl._counting import COUNTER, RowCounter, show_count, use_value
+from sparkdl._base.counting import COUNTER, RowCounter, show_count, use_value
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.data.io.files import FileDataset
 from sparkdl.data.io.image_files import list_image_columns, stamp_image_file

@@ -9,11 +9,11 @@ import posixpath
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from sparkdl._base.credentials import redact
 from sparkdl.api.filesystem import identify, resolve_filesystem
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.config.sections import TrackingConfig
-from sparkdl.credentials import redact
 from sparkdl.errors import IncompleteError
 from sparkdl.storage.records import encode_json
 from sparkdl.tracking import MlflowRun, TensorBoard

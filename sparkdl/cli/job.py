@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 
-from sparkdl._stopping import get_stop_request, use_stop_request
-from sparkdl._text import mark_macro
+from sparkdl._base.credentials import redact
+from sparkdl._base.stopping import get_stop_request, use_stop_request
+from sparkdl._base.text import mark_macro
+from sparkdl._base.versions import create_dataframe
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
@@ -25,7 +27,6 @@ from sparkdl.cli.saving import (
 )
 from sparkdl.config import Config, to_dict
 from sparkdl.config.sections import DataConfig
-from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.schema import require_columns_exactly_once
@@ -42,7 +43,6 @@ from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.callbacks.progress import Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
 from sparkdl.train.interrupt import INTERRUPTED, defer_interrupt
-from sparkdl.versions import create_dataframe
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

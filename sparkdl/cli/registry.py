@@ -11,11 +11,11 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sparkdl._text import format_table
+from sparkdl._base.credentials import redact
+from sparkdl._base.text import format_table
 from sparkdl.cli.command import add_config_options, add_master_option, add_verbose_option, start_session
 from sparkdl.config import load
 from sparkdl.config.stored import complete_stored_config
-from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.formatting import format_number
 from sparkdl.lake.registry.store import Registry

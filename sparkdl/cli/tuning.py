@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
-from sparkdl._stopping import use_stop_request
+from sparkdl._base.stopping import use_stop_request
 from sparkdl.cli.job import TrainingJobResult, open_splits, save_and_test_model
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config

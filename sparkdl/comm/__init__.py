@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.lazy import export_lazily
+from sparkdl._base.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.comm.collectives import allgather, allreduce, barrier, broadcast, reduce_scatter

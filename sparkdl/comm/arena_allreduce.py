@@ -20,7 +20,8 @@ from typing import Any
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import add_note
 from sparkdl.comm.executor import REDUCERS, compile_schedule, execute_schedule
 from sparkdl.comm.schedules import CollectiveSchedule
 from sparkdl.comm.schedules.base import _RankSubsetSchedule, split_range
@@ -31,7 +32,6 @@ from sparkdl.comm.transport import arena as arenas
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.errors import CommError, Op
 from sparkdl.comm.transport.memory_sharing import map_shared_memory
-from sparkdl.versions import add_note
 
 SHORT_BYTES = 1 << 20  # below this, reducing everything on every rank is cheaper than a second synchronization
 REDUCE_BLOCK_BYTES = 1 << 19  # operands that are reduced at a time, so that the partial sums stay in the cache

@@ -17,8 +17,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Array
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Array
 from sparkdl.comm import cost as link_costs
 from sparkdl.comm.arena_allreduce import (
     allocate_allreduce_vector,

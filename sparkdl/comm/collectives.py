@@ -14,8 +14,8 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Array
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Array
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
 from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute_schedule
 from sparkdl.comm.schedules import ALLREDUCE

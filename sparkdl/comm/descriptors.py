@@ -5,8 +5,8 @@ from __future__ import annotations
 import resource
 from contextlib import suppress
 
+from sparkdl._base.resources import count_open_descriptors, get_descriptor_limits, is_out_of_descriptors
 from sparkdl.errors import ConfigError
-from sparkdl.resources import count_open_descriptors, get_descriptor_limits, is_out_of_descriptors
 
 SPARE = 24  # for listeners, selectors, shard files, checkpoints and imports
 REMEDY = "raise `ulimit -n` (LimitNOFILE under systemd) where Spark or the job is started, or use fewer workers"

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import add_note
 from sparkdl.comm.schedules.base import CollectiveSchedule, list_schedule_steps
 from sparkdl.comm.transport.base import SendHandle, Transport
 from sparkdl.comm.transport.errors import NO_DATA, CommError, Op
 from sparkdl.core.interfaces import Recv, ScheduleStep, Send
-from sparkdl.versions import add_note
 
 REDUCERS = {"sum": np.add, "max": np.maximum}
 MAX_IN_FLIGHT = 8  # enough outstanding sends to keep a link busy, while bounding the queue

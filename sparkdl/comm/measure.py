@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.collectives import AllreduceName, allreduce, barrier
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.transport.base import Transport

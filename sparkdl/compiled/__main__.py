@@ -11,11 +11,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from sparkdl._base.resources import available_cpus
 from sparkdl.compiled.cache import LOCK_TIMEOUT_S, find_writable_folder, hold_compile_lock
 from sparkdl.compiled.dispatch import diagnose_numba
 from sparkdl.compiled.fingerprint import cpu_name, list_kernel_modules, list_portable_settings
 from sparkdl.compiled.kernels import KERNEL_DTYPES, KERNELS, Kernel
-from sparkdl.resources import available_cpus
 
 MAX_PROCESSES = 8  # each takes 300 MB, and more would only wait for the slowest module
 SLOWEST = ("winograd", "products", "matmul", "recurrent")  # compiled first, so that all processes finish together

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.cache import KernelCache
 from sparkdl.compiled.fingerprint import hash_source
 from sparkdl.compiled.jit import create_dispatcher

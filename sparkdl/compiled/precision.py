@@ -12,7 +12,7 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.fingerprint import cpu_features
 from sparkdl.compiled.jit import KernelError

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.emitter import BYTES, VectorEmitter
 from sparkdl.compiled.pairs import PairEmitter
 

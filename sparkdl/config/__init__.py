@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
+from sparkdl._base.lazy import export_lazily
 from sparkdl.config.load import load
-from sparkdl.lazy import export_lazily
 
 if TYPE_CHECKING:
     from sparkdl.config.changes import apply_overrides

@@ -6,11 +6,11 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.omissions import is_omitted, list_omitted
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config
 from sparkdl.data.tabular.column_types import drop_default_count, pins_default_count
-from sparkdl.defaults.omissions import is_omitted, list_omitted
 
 OMITTED = "omitted"
 PINNED = "has_min_count"  # the exceptions: columns whose default `min_count` the user has set

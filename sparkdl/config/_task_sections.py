@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.config.choices import SCHEMA, find_keys_defining_network
 from sparkdl.config.sections import Config
 from sparkdl.errors import ConfigError

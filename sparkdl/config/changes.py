@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass, replace
 from typing import Any
 
-from sparkdl.codec.location import ConfigLocation
-from sparkdl.codec.schema import NotSerializableError
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.codec.schema import NotSerializableError
 from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_keys_defining_network
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.spec import DataSpec

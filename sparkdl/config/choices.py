@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Annotated, Any, Literal, get_type_hints
 
-from sparkdl._text import find_closest_choice, match_name, suggest_name
-from sparkdl._typing import Shape
-from sparkdl.codec.annotations import describe_type, list_config_keys
-from sparkdl.codec.location import ConfigLocation
-from sparkdl.codec.schema import ClassRegistry, Codec, Schema
+from sparkdl._base.codec.annotations import describe_type, list_config_keys
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.codec.schema import ClassRegistry, Codec, Schema
+from sparkdl._base.fields import PATH, PretrainedName
+from sparkdl._base.lazy import LazyRegistry
+from sparkdl._base.text import find_closest_choice, match_name, suggest_name
+from sparkdl._base.typing import Shape
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.gossip import Topology
@@ -24,8 +26,6 @@ from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.errors import ConfigError
-from sparkdl.fields import PATH, PretrainedName
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer

@@ -12,21 +12,21 @@ from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
-from sparkdl.codec.annotations import list_config_keys, split_annotated, split_union
-from sparkdl.codec.location import ConfigLocation, OverriddenConfigSection, format_value
+from sparkdl._base.codec.annotations import list_config_keys, split_annotated, split_union
+from sparkdl._base.codec.location import ConfigLocation, OverriddenConfigSection, format_value
+from sparkdl._base.credentials import redact
+from sparkdl._base.fields import PATH, PretrainedName
+from sparkdl._base.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
+from sparkdl._base.versions import tomllib
 from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network, resembles_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
-from sparkdl.credentials import redact
 from sparkdl.data.io.decoding import find_encoding
 from sparkdl.errors import ConfigError
-from sparkdl.fields import PATH, PretrainedName
-from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
 from sparkdl.storage.upgrade import check_format_version, upgrade_toml
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
 from sparkdl.train.config import Training
-from sparkdl.versions import tomllib
 
 LINKS_FORMAT_VERSION = 1
 # Strings and comments are matched whole, so that the punctuation inside them is skipped.
@@ -208,7 +208,7 @@ def _add_network_task(table: Mapping[str, Any]) -> Mapping[str, Any]:
 def to_dict(config: Config) -> dict[str, Any]:
     """Convert a configuration, including defaults, to the plain data that `from_dict` accepts.
 
-    The result contains any credentials. Pass it through `sparkdl.credentials.redact` before storing or printing it.
+    The result contains any credentials. Pass it through `sparkdl._base.credentials.redact` before storing or printing it.
 
     Args:
         config: A validated configuration, as returned by `load` or `from_dict`.

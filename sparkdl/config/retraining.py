@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from sparkdl._base.fields import COUNT, FRACTION, NATURAL, NON_NEGATIVE, OPEN_UNIT, PATH
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, FRACTION, NATURAL, NON_NEGATIVE, OPEN_UNIT, PATH
 from sparkdl.train.metrics import Metric
 
 PartitionType = Literal["date", "timestamp", "int", "string"]

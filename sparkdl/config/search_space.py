@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.samplers.space import DISTRIBUTIONS, Distribution, OneOf, Space
 
 RULE = "a list of values, or a range such as { log = [0.001, 0.1] }"

@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-from sparkdl.codec.annotations import FlattenKeysMarker, ImportedType
-from sparkdl.codec.location import format_value
+from sparkdl._base.codec.annotations import FlattenKeysMarker, ImportedType
+from sparkdl._base.codec.location import format_value
+from sparkdl._base.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval, check_fields
+from sparkdl._base.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_limit
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig, names_pretrained_model
 from sparkdl.config.retraining import (
@@ -21,8 +23,6 @@ from sparkdl.config.retraining import (
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval, check_fields
-from sparkdl.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_limit
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule

@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl.codec.annotations import list_config_keys
-from sparkdl.codec.location import format_value
-from sparkdl.codec.schema import ClassRegistry
+from sparkdl._base.codec.annotations import list_config_keys
+from sparkdl._base.codec.location import format_value
+from sparkdl._base.codec.schema import ClassRegistry
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config._omitted import OMITTED, flatten_omissions
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer
 from sparkdl.nn.codec import encode
 from sparkdl.nn.layer import config_name_of

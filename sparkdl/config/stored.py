@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from sparkdl.codec.annotations import list_config_keys
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.annotations import list_config_keys
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.credentials import redact
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.load import to_dict
 from sparkdl.config.sections import Config
-from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.storage.upgrade import upgrade

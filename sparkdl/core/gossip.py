@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.core.interfaces import ComputeGradient, Exchange, Stats, Topology, Transport, Update
 
 

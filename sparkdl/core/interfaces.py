@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 Stats = TypeVar("Stats")
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.core.interfaces import AllReduce, ComputeGradient, Exchange, Stats, Update
 
 OuterStep = Callable[[Array, Array], None]

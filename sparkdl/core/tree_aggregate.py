@@ -14,7 +14,7 @@ from functools import partial, reduce
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.core.interfaces import Broadcast, Gradient, Stats, TreeSum, Update
 
 T = TypeVar("T")

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sparkdl._security import get_security
+from sparkdl._base.security import get_security
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
 from sparkdl.dashboard.server import DashboardHttpServer, ResponseBody

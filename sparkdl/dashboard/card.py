@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import jinja2
 
-from sparkdl._text import format_names, mark_macro
+from sparkdl._base.sources import DEFAULT
+from sparkdl._base.text import format_names, mark_macro
 from sparkdl.dashboard.curves import draw_curves
-from sparkdl.defaults.sources import DEFAULT
 from sparkdl.train.callbacks.progress import NOT_SHOWN, format_duration, format_epoch_line, format_metric
 from sparkdl.train.titles import LOSS_NOTE
 

@@ -14,7 +14,7 @@ from typing import Any, Literal, TypeVar
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 from sparkdl.dashboard.diagnostics import diagnose_performance
 from sparkdl.dashboard.log_capture import LogEntry, listener
 from sparkdl.dashboard.metadata import describe_fit

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 
 PACKAGE = "sparkdl"
 LogEntry = tuple[float, str, str]

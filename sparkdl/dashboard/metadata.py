@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import sparkdl
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.dashboard.network import describe_network
 from sparkdl.data import DataInfo
 from sparkdl.data.label_kinds.selection import get_label_kind

@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from sparkdl._typing import Shape
-from sparkdl.inputs import Inputs
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Shape
 from sparkdl.nn import Concat, Graph, Layer, Model, Residual
 from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.cost import Cost

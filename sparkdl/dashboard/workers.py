@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 
 RECENT_S = 15.0  # length of the sliding window

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.label_formats import get_label_format

@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._text import find_closest_choice
-from sparkdl._typing import Array, Label
+from sparkdl._base.text import find_closest_choice
+from sparkdl._base.typing import Array, Label
 from sparkdl.data.io.normalize import normalize_string_array
 from sparkdl.errors import DataError
 

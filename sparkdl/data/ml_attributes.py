@@ -13,6 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.inputs import Inputs
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -20,7 +21,6 @@ from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.errors import DataError
-from sparkdl.inputs import Inputs
 
 MAX_ENTRIES = 512  # longest vector that is split into tabular features, each with its own embedding
 UNKNOWN_LABEL = "__unknown"  # appended by StringIndexer(handleInvalid="keep")

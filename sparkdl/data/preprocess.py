@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.stats.moments import Moments
 
 MAX_FLOAT32_MEAN = 16  # in standard deviations; up to this mean, float32 keeps six digits after centering

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._text import format_suggestion
+from sparkdl._base.text import format_suggestion
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.io.arrow import (
     get_logical_type,

@@ -11,22 +11,22 @@ from typing import Any, ClassVar, Literal, Protocol
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
-from sparkdl.codec.schema import ClassRegistry, Schema
-from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
-from sparkdl.data.tabular.kinds.base import Kind
-from sparkdl.data.tabular.kinds.numeric import Number
-from sparkdl.data.vision.augment import RandomResizedCrop
-from sparkdl.defaults.omissions import (
+from sparkdl._base.codec.schema import ClassRegistry, Schema
+from sparkdl._base.fields import OverridableDefaultFloat, OverridableDefaultInt
+from sparkdl._base.limits import MAX_SAMPLE_VALUES, check_limit
+from sparkdl._base.omissions import (
     allow_omitting,
     declare_omitted_names,
     is_omitted,
     list_omitted,
 )
+from sparkdl._base.typing import Array
+from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
+from sparkdl.data.tabular.kinds.base import Kind
+from sparkdl.data.tabular.kinds.numeric import Number
+from sparkdl.data.vision.augment import RandomResizedCrop
 from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError
-from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
-from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 from sparkdl.storage.upgrade import LAST_VERSION, convert_defaults_version, upgrade
 
 TARGETS = {"classification": "classes", "regression": "values"}

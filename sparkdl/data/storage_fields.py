@@ -10,8 +10,8 @@ from typing import Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._images import PixelRange
-from sparkdl._typing import Shape
+from sparkdl._base.images import PixelRange
+from sparkdl._base.typing import Shape
 from sparkdl.data.io.arrow import (
     fits_int64,
     get_logical_type,

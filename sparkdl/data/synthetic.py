@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 
 SYNTHETIC_SHAPE, SYNTHETIC_CLASSES = (28, 28, 1), 10  # defaults for data.synthetic
 

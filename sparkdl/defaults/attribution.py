@@ -11,16 +11,16 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from sparkdl.codec.annotations import get_field_default, list_config_keys
-from sparkdl.codec.schema import NotSerializableError
+from sparkdl._base.codec.annotations import get_field_default, list_config_keys
+from sparkdl._base.codec.schema import NotSerializableError
+from sparkdl._base.credentials import redact
+from sparkdl._base.omissions import list_omitted
+from sparkdl._base.sources import DEFAULT, Decision
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA
 from sparkdl.config.settings import find_tag_and_name
-from sparkdl.credentials import redact
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.omissions import list_omitted
 from sparkdl.defaults.resolved import Setting
-from sparkdl.defaults.sources import DEFAULT, Decision
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.storage.records import stringify_non_finite

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from sparkdl._base.omissions import is_omitted
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.omissions import is_omitted
 
 LARGE_TABLE_ROWS = 100_000
 

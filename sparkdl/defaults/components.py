@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from typing import NamedTuple
 
-from sparkdl.defaults.omissions import apply_defaults, is_omitted
-from sparkdl.defaults.sources import SettingSource
+from sparkdl._base.omissions import apply_defaults, is_omitted
+from sparkdl._base.sources import SettingSource
 from sparkdl.nn import Loss, SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.train.callbacks.base import Callback

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from sparkdl._base.omissions import is_omitted
+from sparkdl._base.sources import SettingSource
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.optim import Muon
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts

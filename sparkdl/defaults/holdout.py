@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.sources import SettingSource
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import SettingSource
 
 SOURCE = SettingSource("fewer validation rows on large data", __name__)
 FRACTION = 0.15

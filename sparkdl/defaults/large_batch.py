@@ -11,11 +11,11 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.omissions import is_omitted
+from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.sources import SettingSource
-from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.muon import is_weight_name

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 from typing import Any, Literal, NamedTuple
 
-from sparkdl.defaults.omissions import apply_default, is_omitted
-from sparkdl.defaults.sources import SettingSource
+from sparkdl._base.omissions import apply_default, is_omitted
+from sparkdl._base.sources import SettingSource
 
 SOURCE = SettingSource("local steps, by replicas and updates", __name__)
 BATCH_SOURCE = SettingSource("a useful batch for each replica", __name__)

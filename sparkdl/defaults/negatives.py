@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl.defaults.omissions import is_omitted
+from sparkdl._base.omissions import is_omitted
 from sparkdl.nn import InBatchContrastive, Loss
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import is_built_in

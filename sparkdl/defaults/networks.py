@@ -13,15 +13,15 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.omissions import apply_default, apply_defaults, is_omitted
+from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BETA2, EMBEDDINGS, MANY_ROWS, WARM_UP_FRACTION
-from sparkdl.defaults.omissions import apply_default, apply_defaults, is_omitted
-from sparkdl.defaults.sources import SettingSource
-from sparkdl.inputs import Inputs
 from sparkdl.nn import Embedding, Model
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.transforms.running_statistics import iter_running_statistics

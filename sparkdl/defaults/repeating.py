@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.credentials import redact
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA, ModelConfig, allow_model_function_import
-from sparkdl.credentials import redact
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from sparkdl._text import format_table
-from sparkdl.codec.toml import format_toml_value, to_toml
-from sparkdl.defaults.sources import DEFAULT
+from sparkdl._base.codec.toml import format_toml_value, to_toml
+from sparkdl._base.sources import DEFAULT
+from sparkdl._base.text import format_table
 from sparkdl.errors import ConfigError
 
 __all__ = ["ResolvedSettings", "Setting"]

@@ -10,15 +10,15 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl.codec.annotations import list_config_keys
-from sparkdl.codec.schema import NotSerializableError
+from sparkdl._base.codec.annotations import list_config_keys
+from sparkdl._base.codec.schema import NotSerializableError
+from sparkdl._base.omissions import apply_default, list_omitted
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import CALLBACKS, SCHEMA
 from sparkdl.config.settings import IGNORED_ON_RESUME, Settings, describe_hyperparameter_changes
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.local_steps import LocalStepPolicy
-from sparkdl.defaults.omissions import apply_default, list_omitted
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback

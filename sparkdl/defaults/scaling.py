@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import numpy as np
 
+from sparkdl._base.omissions import is_omitted
+from sparkdl._base.sources import SettingSource
 from sparkdl.api.specs import explain_unscaled_pixels
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.input_profile import FAR_STD, Scales
 from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.omissions import is_omitted
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Affine, BatchNorm, Embedding, EmbeddingBag, LayerNorm, Model, OperatorGraph
 from sparkdl.nn.containers.sequential import Container, iter_layers
 from sparkdl.nn.layers.elementwise import Clip, Elementwise, Power

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport, allgather, allreduce, broadcast
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.distributed.worker.groups import NewGroup

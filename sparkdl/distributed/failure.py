@@ -11,6 +11,7 @@ from typing import Any
 from typing_extensions import Self
 
 from sparkdl import errors
+from sparkdl._base.versions import add_note
 from sparkdl.backends.errors import DriverUnreachableError, WorkerExitError
 from sparkdl.comm import CommError
 from sparkdl.comm.descriptors import find_descriptor_error
@@ -18,7 +19,6 @@ from sparkdl.comm.transport.errors import PeerAborted, RendezvousError
 from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.distributed.protocol.messages import Message
 from sparkdl.errors import ConfigError, SparkdlError, TrainingError
-from sparkdl.versions import add_note
 
 TRACEBACK_CHARS = 16_384
 # Spark's messages for a task that died with its process. Other job errors that no rank reported are permanent.

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.errors import TrainingError

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.distributed.context import BY_RANK
 from sparkdl.distributed.driver.coordinator import RankMessage
 from sparkdl.distributed.protocol.messages import Message, MessageKind

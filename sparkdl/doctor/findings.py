@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple
 
-from sparkdl._text import format_table
+from sparkdl._base.text import format_table
 
 Status = Literal["ok", "warning", "error"]
 

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from sparkdl.resources import available_memory, get_descriptor_limits, list_local_dirs
+from sparkdl._base.resources import available_memory, get_descriptor_limits, list_local_dirs
 
 PACKAGES = ("numpy", "pyarrow", "pandas", "safetensors", "tqdm", "threadpoolctl")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from importlib import metadata
 
+from sparkdl._base.versions import spark_version
 from sparkdl.doctor.findings import CheckResult
-from sparkdl.versions import spark_version
 
 CLIENTS = ("pyspark-client", "databricks-connect")
 CHECK = "PySpark"

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from py4j.protocol import Py4JError
 from pyspark import SparkContext, cloudpickle
 
-from sparkdl import resources
+from sparkdl._base import resources
 from sparkdl.backends.base import TaskSlots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error

@@ -12,9 +12,9 @@ from dataclasses import replace
 from pyspark.sql import SparkSession
 
 import sparkdl
+from sparkdl._base.credentials import mask_keys_in_errors, redact
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.config import Config, to_dict
-from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.adaptive.retention import extend_retention
 from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument

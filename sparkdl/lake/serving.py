@@ -15,10 +15,10 @@ from pyspark.sql import Column, DataFrame, DataFrameWriter, Observation, SparkSe
 from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
+from sparkdl._base.credentials import SQL_MASK, is_masked, mask_keys_in_errors, redact
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import DataQualityChecksConfig, LakeConfig
-from sparkdl.credentials import SQL_MASK, is_masked, mask_keys_in_errors, redact
 from sparkdl.data.io.copies import map_copied_columns
 from sparkdl.data.source.frames import convert_frame
 from sparkdl.data.spark.columns import quote_column

@@ -8,7 +8,7 @@ from pyspark.ml.param.shared import HasSeed
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl._text import format_suggestion
+from sparkdl._base.text import format_suggestion
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.fit import fit
 from sparkdl.errors import InvalidTypeError

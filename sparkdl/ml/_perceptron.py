@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from sparkdl import nn
-from sparkdl._typing import Shape
+from sparkdl._base.inputs import Input, Inputs
+from sparkdl._base.typing import Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.data import SparseVector
 from sparkdl.data.preprocess import Preprocess
@@ -19,7 +20,6 @@ from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVectorFeatureEncoder
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.layers.tabular import escape_column_name
 
 

@@ -15,6 +15,7 @@ from pyspark.ml.param.shared import HasPredictionCol
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
+from sparkdl._base.versions import create_dataframe
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.recommendation import factors
 from sparkdl.apps.recommendation.recommender import Recommender
@@ -31,7 +32,6 @@ from sparkdl.ml.stages import StagePersistenceMixin
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.tasks.groups import get_schema, map_groups
 from sparkdl.tasks.registry import require_task
-from sparkdl.versions import create_dataframe
 
 log = logging.getLogger(__name__)
 

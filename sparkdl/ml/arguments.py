@@ -13,6 +13,7 @@ from pyspark.ml.param import Params
 from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.api.autoconfig.inference import infer_network
 from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.selection import Selection
@@ -23,7 +24,6 @@ from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.columns import scales_arrays
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import apply_overrides
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
 from sparkdl.config.sections import DataConfig, TrainingConfig

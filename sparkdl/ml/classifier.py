@@ -13,7 +13,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl._hints import explain_unsupported_keywords
+from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.data.spark.columns import quote_column

@@ -7,13 +7,13 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from sparkdl._text import match_name
+from sparkdl._base.codec.annotations import list_config_keys
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.codec.schema import NotSerializableError
+from sparkdl._base.text import match_name
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import resolve_component
-from sparkdl.codec.annotations import list_config_keys
-from sparkdl.codec.location import ConfigLocation
-from sparkdl.codec.schema import NotSerializableError
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import NETWORKS, SCHEMA, ModelConfig, names_pretrained_model
 from sparkdl.config.sections import TrainingConfig

@@ -10,7 +10,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
 from typing_extensions import Self
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.config.choices import ModelConfig
 from sparkdl.errors import InvalidValueError
 from sparkdl.ml.objects import make_param_converter

@@ -9,7 +9,7 @@ from typing import Any
 from pyspark import keyword_only
 from pyspark.ml.regression import RegressionModel, Regressor
 
-from sparkdl._hints import explain_unsupported_keywords
+from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters

@@ -12,7 +12,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.sql import DataFrame
 from typing_extensions import Self
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.search_space import parse_search_space, serialize_search_space
 from sparkdl.errors import ConfigError, InvalidTypeError

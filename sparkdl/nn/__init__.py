@@ -2,12 +2,12 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.lazy import export_lazily
+from sparkdl._base.lazy import export_lazily
 from sparkdl.nn.summary import summary
 
 if TYPE_CHECKING:
-    from sparkdl._typing import Array, Shape
-    from sparkdl.inputs import Input
+    from sparkdl._base.inputs import Input
+    from sparkdl._base.typing import Array, Shape
     from sparkdl.nn._autodiff.layers import apply_layer
     from sparkdl.nn._autodiff.traced import stop_gradient
     from sparkdl.nn.containers.checkpointed import Checkpointed

@@ -9,7 +9,7 @@ from types import FrameType
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 log = logging.getLogger(__name__)
 

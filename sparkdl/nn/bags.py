@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense

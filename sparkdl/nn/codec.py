@@ -12,12 +12,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
 from typing import Any
 
-from sparkdl._text import format_suggestion
-from sparkdl.codec.location import ConfigLocation
-from sparkdl.codec.schema import ClassRegistry, Schema
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.codec.schema import ClassRegistry, Schema
+from sparkdl._base.inputs import Input
+from sparkdl._base.lazy import LazyRegistry
+from sparkdl._base.text import format_suggestion
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.storage.upgrade import FIRST_KINDS, KINDS_BY_PATH

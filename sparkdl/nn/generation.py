@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layer import Ctx, Params
 from sparkdl.nn.layers.decoder import DecoderPass, TextDecoder
 from sparkdl.ops.attention import attention

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidTypeError, InvalidValueError
 from sparkdl.ops.int8 import Int8Matrix
 from sparkdl.ops.matmul import add_matmul, matmul

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_not_negative
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_not_negative
 from sparkdl.nn.layer import Initializer
 
 CHUNK_SIZE = 1 << 22  # values drawn at once

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn._autodiff.passes import ParamTree, TracedPass, list_parameters
 from sparkdl.nn._autodiff.traced import Traced

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_PARAMETERS
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.limits import MAX_PARAMETERS
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.initializers import initialize_in_place, skip_draws
 from sparkdl.nn.layer import Params, ParamSpec

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
-from sparkdl._typing import Shape
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.limits import format_bytes
+from sparkdl._base.typing import Shape
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Inputs
-from sparkdl.limits import format_bytes
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.layer import Layer
 

@@ -13,14 +13,15 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_choice
+from sparkdl._base.inputs import Inputs, concatenate_padded
+from sparkdl._base.limits import MIN_CHECKED_BYTES
+from sparkdl._base.resources import available_memory
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.compiled.precision import PRECISIONS, Precision, use_precision
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_choice
-from sparkdl.inputs import Inputs, concatenate_padded
-from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn._raw_inputs import RawInputCheck
 from sparkdl.nn.containers.sequential import Sequential, iter_layers, run_backward, run_forward
 from sparkdl.nn.gradients import zero_untouched_gradients
@@ -34,7 +35,6 @@ from sparkdl.nn.memory import require_memory
 from sparkdl.nn.preparation import Preparation
 from sparkdl.nn.step_plan import StepPlan
 from sparkdl.ops.packed_weights import PackedWeights
-from sparkdl.resources import available_memory
 
 Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
 # Inference runs in chunks small enough that a layer's output is still in the CPU cache when the next layer reads it.

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import iter_layers

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol, cast
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.gradients import Gradients
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from sparkdl._text import format_table
-from sparkdl._typing import Shape
+from sparkdl._base.text import format_table
+from sparkdl._base.typing import Shape
 from sparkdl.nn.containers.sequential import Container, NamedSublayer
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import config_name_of

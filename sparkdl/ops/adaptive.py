@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.limits import MAX_BINS, check_limit
+from sparkdl._base.limits import MAX_BINS, check_limit
+from sparkdl._base.typing import Array
 from sparkdl.ops.pool import max_pool, max_pool_grad
 from sparkdl.ops.resample import resample_separable
 from sparkdl.ops.window import Pair, Window

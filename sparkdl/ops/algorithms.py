@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Array, Shape
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.emitter import has_avx512
 from sparkdl.compiled.precision import use_precision, uses_amx, uses_bfloat16

@@ -11,7 +11,7 @@ Without AMX, and in float32, these functions use im2row.
 
 from __future__ import annotations
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.conv import conv2d, conv2d_grad_weights
 from sparkdl.ops.window import Pair, Window

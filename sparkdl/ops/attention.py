@@ -14,7 +14,7 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.scratch import allocate_aligned, iter_batch_slices
 

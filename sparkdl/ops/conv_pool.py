@@ -6,7 +6,7 @@ the arithmetic. The compiled kernel pools each pair of output rows while the pai
 
 from __future__ import annotations
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.direct import direct_conv2d
 from sparkdl.ops.pool import max_pool_values

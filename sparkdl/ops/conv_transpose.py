@@ -11,7 +11,7 @@ rearranges calls to `sparkdl.ops.conv`.
 
 from __future__ import annotations
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.ops.conv import conv2d, conv2d_grad_data, conv2d_grad_weights
 from sparkdl.ops.window import Pair, Window
 

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.ops.conv import conv2d_grad_data

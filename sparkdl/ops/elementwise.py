@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.gelu import normal_cdf
 

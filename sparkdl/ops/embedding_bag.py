@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.embedding import embed_grad
 

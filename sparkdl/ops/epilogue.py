@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.emitter import BYTES, has_avx512
 from sparkdl.ops.activation import FUSED_ACTIVATIONS, activate_in_place

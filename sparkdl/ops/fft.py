@@ -19,7 +19,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.ops.pad import pad2d
 from sparkdl.ops.window import Pair, Window
 

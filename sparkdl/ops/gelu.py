@@ -17,7 +17,7 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.polynomial import chebyshev
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 
 MAX_Z = 12.0  # P is fitted up to this z; beyond it erfc z < 1e-64, and only the order of magnitude is right

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.int8 import Int8Matrix
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, get_int8_register_bytes
 from sparkdl.compiled.dispatch import are_kernels_enabled

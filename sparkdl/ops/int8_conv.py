@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.blas import batch_invariant_matmul, get_blas_substitutes, get_product_helpers, share_products
 from sparkdl.compiled.byte_tiles import GROUP, has_vnni
 from sparkdl.compiled.dispatch import are_kernels_enabled

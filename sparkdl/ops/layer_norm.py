@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.scratch import iter_batch_slices
 

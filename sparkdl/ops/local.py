@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.ops.window import Pair, Window, extract_padded_patch, iter_kernel_taps, view_sliding_windows
 
 

@@ -7,7 +7,7 @@ from functools import cached_property
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.embedding import embed, embed_grad
 

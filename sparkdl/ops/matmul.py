@@ -6,7 +6,7 @@ import timeit
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import PRECISIONS, round_to_bfloat16, use_precision, uses_bfloat16

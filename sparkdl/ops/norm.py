@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.activation import activate_in_place, backpropagate_activation
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.ops.attention import attention, attention_grad, softmax_in_place
 
 MIN_PADDED_LENGTH = 4

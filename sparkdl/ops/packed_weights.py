@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 
 MULTIPLIER = np.uint32(2654435761)  # Knuth's multiplicative hash

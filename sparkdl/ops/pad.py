@@ -12,7 +12,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.ops.window import Pads, Pair
 

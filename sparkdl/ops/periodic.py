@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 
 def embed_periodically(z: Array, f: Array, p: Array, a: Array) -> Array:

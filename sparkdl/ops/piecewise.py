@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.embedding import embed, embed_grad
 

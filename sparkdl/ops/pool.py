@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops import window
 

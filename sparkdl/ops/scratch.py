@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MIN_CHECKED_BYTES, check_memory
+from sparkdl._base.typing import Array
 from sparkdl.compiled.emitter import BYTES
-from sparkdl.limits import MIN_CHECKED_BYTES, check_memory
 
 MIN_ALIGNED_ELEMENTS = 8192  # for smaller arrays, aligning takes longer than it saves
 

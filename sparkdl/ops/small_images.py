@@ -10,7 +10,7 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.ops.matmul import matmul
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window, iter_kernel_taps

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.ops.algorithms import ConvAlgorithm, ConvProblem, choose_conv_algorithm
 from sparkdl.ops.window import Window, iter_kernel_taps
 

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.limits import MAX_INTEGER, MIN_CHECKED_BYTES, check_limit, check_memory
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.limits import MAX_INTEGER, MIN_CHECKED_BYTES, check_limit, check_memory
 
 Block = tuple[slice, slice]  # images, rows of a block of an output (N, OH, ...)
 Pair = tuple[int, int]  # over (height, width)

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer

@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from sparkdl.lazy import export_lazily
+from sparkdl._base.lazy import export_lazily
 
 if TYPE_CHECKING:
-    from sparkdl._typing import Segment
+    from sparkdl._base.typing import Segment
     from sparkdl.optim.adadelta import Adadelta
     from sparkdl.optim.adagrad import AdaGrad
     from sparkdl.optim.adam import Adam, AdamW, Nadam

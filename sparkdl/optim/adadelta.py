@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.fields import FRACTION, POSITIVE
+from sparkdl._base.fields import FRACTION, POSITIVE
+from sparkdl._base.typing import Array
 from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 

@@ -8,9 +8,9 @@ from functools import lru_cache
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import FRACTION, NON_NEGATIVE, POSITIVE
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
-from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.base import State
 from sparkdl.optim.blocks import _flush_momentum
 from sparkdl.optim.rule import ElementwiseRule, Rule

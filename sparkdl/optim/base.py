@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.typing import Array, Segment
 
 State = dict[str, Array]
 

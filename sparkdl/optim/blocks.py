@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.typing import Array, Segment
 from sparkdl.compiled import dispatch_to
 
 NORM_COLUMNS = 128  # a norm adds element i to partial sum i % NORM_COLUMNS, an order that SIMD code can reproduce

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.fields import POSITIVE, check_fields
+from sparkdl._base.fields import POSITIVE, check_fields
+from sparkdl._base.typing import Array
 from sparkdl.optim import blocks
 from sparkdl.optim.blocks import norm
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, inline, supports_dtypes
 from sparkdl.compiled.kernels import Double1, Real, kernel_without_fastmath
 from sparkdl.compiled.simd import get_pointer, prefer_widest_vectors, prefetch

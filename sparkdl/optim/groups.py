@@ -12,9 +12,9 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import POSITIVE, check_fields
+from sparkdl._base.typing import Array, Segment
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, State
 from sparkdl.optim.rule import ElementwiseRule, ParameterGroups, decay_and_update_weights, increment_step
 from sparkdl.optim.schedules import Schedule

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
-from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
+from sparkdl._base.fields import FRACTION, NON_NEGATIVE, POSITIVE
+from sparkdl._base.typing import Array, Segment
 from sparkdl.optim.adam import _MomentRule, compute_adam_direction, update_moments
 from sparkdl.optim.base import State
 from sparkdl.optim.blocks import allocate_scratch, iter_block_slices, iter_tensor_spans, norm

@@ -12,9 +12,9 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import COUNT, FRACTION, NON_NEGATIVE
+from sparkdl._base.typing import Array, Segment
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, FRACTION, NON_NEGATIVE
 from sparkdl.optim.adam import AdamW, _MomentRule, update_moments
 from sparkdl.optim.base import State
 from sparkdl.optim.blocks import norm

@@ -13,10 +13,10 @@ from typing import ClassVar
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.defaults.omissions import allow_omitting, apply_defaults, declare_omitted_names
+from sparkdl._base.fields import FRACTION, POSITIVE, Interval, check_fields
+from sparkdl._base.omissions import allow_omitting, apply_defaults, declare_omitted_names
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields
 from sparkdl.optim.base import State
 
 

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import NON_NEGATIVE, POSITIVE, check_fields
+from sparkdl._base.typing import Array, Segment
 from sparkdl.compiled import dispatch_to
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, State
 from sparkdl.optim.blocks import allocate_scratch, iter_block_slices, iter_tensor_spans, merge_spans
 

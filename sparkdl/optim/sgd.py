@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import FRACTION
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import FRACTION
 from sparkdl.optim.base import State
 from sparkdl.optim.blocks import _flush_momentum
 from sparkdl.optim.rule import ElementwiseRule

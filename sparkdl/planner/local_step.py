@@ -10,7 +10,8 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.resources import BASE_BYTES
+from sparkdl._base.typing import Array
 from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.reader import Batch
 from sparkdl.data.shards.shard import Decode, ShardFileInfo
@@ -20,7 +21,6 @@ from sparkdl.nn import Ctx, Sequential
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layout import Layout
 from sparkdl.planner._sparse_updates import estimate_working_set
-from sparkdl.resources import BASE_BYTES
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec, ShardWorker, StepVector, TrainState
 from sparkdl.train.footprint import count_worker_vectors

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._text import format_table
+from sparkdl._base.resources import BASE_BYTES, available_cpus
+from sparkdl._base.text import format_table
 from sparkdl.api.sources import create_backend
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.workload import estimate_start_s
@@ -31,7 +32,6 @@ from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.planner.spark import get_session, measure_cluster
 from sparkdl.planner.stages import MODE, PipelineSplitEstimate, simulate_pipeline_splits
 from sparkdl.planner.task import _ConfiguredFit, _describe_fit
-from sparkdl.resources import BASE_BYTES, available_cpus
 from sparkdl.strategies import ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.registry import STRATEGIES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from sparkdl._plotting import create_subplots, escape_label
+from sparkdl._base.plotting import create_subplots, escape_label
 from sparkdl.errors import SparkdlError, reraise_as
 from sparkdl.planner.scaling import ScalingEstimate
 from sparkdl.storage.figures import save_figure

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._text import format_table
+from sparkdl._base.text import format_table
 from sparkdl.config import Config
 from sparkdl.config.sections import SimulateConfig
 from sparkdl.errors import ConfigError, reraise_as

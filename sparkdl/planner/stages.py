@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from sparkdl._base.resources import BASE_BYTES
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.planner.conditions import ClusterProfile
 from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
-from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
 from sparkdl.train import FitSpec
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from sparkdl._base.sources import USER, Decision
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.api.training.dataset import explain_preparation, prepare_spec, read_data
 from sparkdl.api.training.from_config import build_fit_settings
@@ -19,7 +20,6 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
-from sparkdl.defaults.sources import USER, Decision
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import choose_task

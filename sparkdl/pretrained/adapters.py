@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from safetensors.numpy import save
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.transformer_options import LORA_SCALE
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import jinja2.sandbox
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import DataError, MissingDependencyError
 from sparkdl.pretrained._extra import import_optional_module
 from sparkdl.pretrained.tokenizer import CACHED_TOKENIZERS, SharedDefinition

@@ -17,13 +17,13 @@ import numpy as np
 from safetensors.numpy import save
 
 from sparkdl import nn
-from sparkdl._counting import RowCounter, add_rows, show_count
-from sparkdl._hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
-from sparkdl._text import build_attribute_error
-from sparkdl._typing import Array, Shape
+from sparkdl._base.counting import RowCounter, add_rows, show_count
+from sparkdl._base.fields import check_choice
+from sparkdl._base.hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
+from sparkdl._base.text import build_attribute_error
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
-from sparkdl.fields import check_choice
 from sparkdl.nn import codec
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer

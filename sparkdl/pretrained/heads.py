@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array, Label
+from sparkdl._base.typing import Array, Label
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.pretrained.architectures import Config, Layout, TensorMapping

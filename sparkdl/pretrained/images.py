@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._images import PixelRange, Size, convert_channels, open_reduced_image
-from sparkdl._typing import Array
+from sparkdl._base.images import PixelRange, Size, convert_channels, open_reduced_image
+from sparkdl._base.limits import explain_memory_error
+from sparkdl._base.typing import Array
 from sparkdl.errors import DataError
-from sparkdl.limits import explain_memory_error
 from sparkdl.pretrained._extra import import_optional_module
 
 MAX_ASPECT_RATIO = 20  # narrower images are cropped before they are enlarged, which bounds their memory

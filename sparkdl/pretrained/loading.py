@@ -14,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._base.fields import PretrainedName
+from sparkdl._base.limits import format_bytes
+from sparkdl._base.resources import available_memory
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import PretrainedName
-from sparkdl.limits import format_bytes
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
 from sparkdl.pretrained import _sentence_config, heads, timm
@@ -39,7 +40,6 @@ from sparkdl.pretrained.registry import ENCODER_SUFFIX, FAMILIES, check_config, 
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import _get_folder, from_transformers
-from sparkdl.resources import available_memory
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from sparkdl.resources import is_cluster_driver
+from sparkdl._base.resources import is_cluster_driver
 
 ARCHIVE = "sparkdl-encoders.zip"  # YARN and Kubernetes place it in the driver's working directory
 INDEX = "index.json"

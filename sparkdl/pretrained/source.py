@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from safetensors import SafetensorError, deserialize
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG, HubModel
 from sparkdl.pretrained.shipped import find_shipped_model

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import check_choice
+from sparkdl._base.typing import Array
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.fields import check_choice
 from sparkdl.pretrained._extra import import_optional_module
 
 CACHED_TOKENIZERS = 16  # a process that alternates between more parses one for every call

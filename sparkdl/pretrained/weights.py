@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import ParamSpec
 from sparkdl.nn.layers.text_readers import TOKEN_TABLE

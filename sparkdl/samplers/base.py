@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from sparkdl.fields import Interval, check_fields
-from sparkdl.limits import MAX_TRIALS
+from sparkdl._base.fields import Interval, check_fields
+from sparkdl._base.limits import MAX_TRIALS
 from sparkdl.samplers.space import Space
 
 DRAW = 0  # random stream that offsets the quasi-random sequence

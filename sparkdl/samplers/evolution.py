@@ -10,9 +10,9 @@ from functools import partial
 
 import numpy as np
 
+from sparkdl._base.fields import COUNT, Interval
+from sparkdl._base.limits import MAX_TRIALS
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, Interval
-from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers import base
 from sparkdl.samplers.mutations import mutate_layers
 

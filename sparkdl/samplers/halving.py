@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from sparkdl.fields import Interval
-from sparkdl.limits import MAX_RUNGS, MAX_TRIALS
+from sparkdl._base.fields import Interval
+from sparkdl._base.limits import MAX_RUNGS, MAX_TRIALS
 from sparkdl.samplers import base
 
 

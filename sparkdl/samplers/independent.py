@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from sparkdl.limits import MAX_TRIALS, check_limit
+from sparkdl._base.limits import MAX_TRIALS, check_limit
 from sparkdl.samplers.base import (
     TRIAL_COUNT,
     FinishedTrial,

@@ -8,8 +8,8 @@ from functools import partial
 
 import numpy as np
 
-from sparkdl.fields import UNIT, Interval
-from sparkdl.limits import MAX_TRIALS
+from sparkdl._base.fields import UNIT, Interval
+from sparkdl._base.limits import MAX_TRIALS
 from sparkdl.samplers import base
 
 EXPLORE = 1  # random stream for perturbations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl.lazy import LazyRegistry
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl.samplers.base import Sampler
 
 SAMPLERS = LazyRegistry[type[Sampler]](

@@ -19,7 +19,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from sparkdl import __version__
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.serve.board import Board
 from sparkdl.serve.follower import ModelFollower

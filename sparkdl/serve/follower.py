@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from sparkdl._base.credentials import redact_text
 from sparkdl.api.model import TrainedModel
-from sparkdl.credentials import redact_text
 from sparkdl.errors import DataError
 from sparkdl.serve.board import Board, VersionState
 from sparkdl.serve.models import LoadedModel, load_version

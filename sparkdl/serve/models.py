@@ -13,6 +13,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
+from sparkdl._base.inputs import concatenate_padded
 from sparkdl.api.inference.image_requests import decode_base64_images
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
@@ -20,7 +21,6 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, MissingDependencyError, SparkdlError
-from sparkdl.inputs import concatenate_padded
 from sparkdl.serve.protocol import Query, Row
 from sparkdl.serve.rows import add_rows_with_other_fields, require_fields, score_readable_rows, to_text, unify_types
 from sparkdl.tasks.classification import expand_binary_probabilities

@@ -20,7 +20,7 @@ from urllib.parse import quote
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 from sparkdl.serve.board import Board
 from sparkdl.serve.models import LoadedModel
 from sparkdl.serve.protocol import Row

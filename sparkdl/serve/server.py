@@ -18,7 +18,7 @@ from typing import Any
 
 import uvicorn
 
-from sparkdl._stopping import handle_signal
+from sparkdl._base.stopping import handle_signal
 from sparkdl.errors import ConfigError
 from sparkdl.serve.app import Limits, ScoringApp
 from sparkdl.serve.board import Board

@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.context import SpawnProcess
 from typing import Any, NamedTuple
 
-from sparkdl._stopping import handle_signal
+from sparkdl._base.stopping import handle_signal
 from sparkdl.backends.processes import THREADS
 from sparkdl.errors import SparkdlError
 from sparkdl.serve.board import RECORD, Board

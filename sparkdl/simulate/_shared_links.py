@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.simulate.lockstep import VectorizedScheduleStep
 
 _ROUND_BEGINS, _FIRST_BYTE, _LAST_BYTE = range(3)

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
-from sparkdl.fields import check_fields
+from sparkdl._base.fields import check_fields
+from sparkdl._base.typing import Array, Segment
 from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 
 

@@ -10,7 +10,7 @@ from functools import cached_property
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.simulate.base import SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.collective import AllreduceSimulator, CollectiveSimulator

@@ -7,9 +7,9 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NON_NEGATIVE, POSITIVE, UNIT, Interval, check_fields
+from sparkdl._base.typing import Array
 from sparkdl.comm.cost import LinkCost
-from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, UNIT, Interval, check_fields
 
 ETHERNET = LinkCost(alpha=50e-6, beta=8e-10, gamma=1e-10)
 """The default link: 10 Gbit/s, 50 us of latency, and reduction at 10 GB/s."""

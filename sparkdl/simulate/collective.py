@@ -10,8 +10,8 @@ from typing import Protocol
 
 import numpy as np
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Array
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Array
 from sparkdl.comm.arena_allreduce import is_small_vector
 from sparkdl.comm.collectives import SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, choose_best_segment_bytes, shared_memory_allreduce_cost

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.simulate.cluster import Cluster
 
 

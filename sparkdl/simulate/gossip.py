@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL, POSITIVE
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import Ring, Topology
 from sparkdl.comm.gossip.pairwise import BipartitePairing
 from sparkdl.comm.schedules.tree import tree_broadcast
-from sparkdl.fields import COUNT, NATURAL, POSITIVE
 from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.collective import CollectiveScheduleSimulator
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.base import ComputePerUpdate, RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
 from sparkdl.simulate.collective import AllreduceSimulator

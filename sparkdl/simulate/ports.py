@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.core.interfaces import Recv, ScheduleStep, Send
 from sparkdl.simulate.cluster import Cluster
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Segment
+from sparkdl._base.typing import Segment
 from sparkdl.simulate.base import SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 

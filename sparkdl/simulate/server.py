@@ -9,10 +9,10 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.exchange import message_bytes
 

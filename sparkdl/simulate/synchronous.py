@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from sparkdl._base.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
 from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
 from sparkdl.simulate.collective import AllreduceSimulator

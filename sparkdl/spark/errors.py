@@ -16,10 +16,10 @@ try:
 except ImportError:  # Spark Connect clients may lack py4j
     Py4JError = PySparkException
 
+from sparkdl._base.spark_settings import read_setting
 from sparkdl.errors import Cancelled, DataError, TrainingError
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_worker_python
-from sparkdl.spark_settings import read_setting
 
 T = TypeVar("T")
 

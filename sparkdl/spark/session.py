@@ -12,9 +12,9 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
+from sparkdl._base.spark_settings import change_setting, read_setting
 from sparkdl.spark.jobs import SparkJobTracker, is_connect_session
 from sparkdl.spark.waits import WaitMonitor, watch_jobs
-from sparkdl.spark_settings import change_setting, read_setting
 
 if TYPE_CHECKING:
     from pyspark import SparkConf, SparkContext

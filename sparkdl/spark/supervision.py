@@ -9,7 +9,7 @@ from functools import partial
 
 from pyspark.sql import SparkSession
 
-from sparkdl._stopping import StopRequest, get_stop_request, use_stop_request
+from sparkdl._base.stopping import StopRequest, get_stop_request, use_stop_request
 from sparkdl.errors import Cancelled, TrainingError
 from sparkdl.spark._cancel_calls import observe_cancel_calls
 from sparkdl.spark._driver_health import watch_driver

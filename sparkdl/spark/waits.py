@@ -16,7 +16,7 @@ from typing import Protocol
 
 from pyspark.sql import SparkSession
 
-from sparkdl._stopping import get_stop_request
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.errors import TrainingError
 from sparkdl.spark import jobs as spark_jobs
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.storage.access import Access, HasAccess, copy_access, intersect
 from sparkdl.storage.files import (

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Iterable
 from typing import Any
 
-from sparkdl._security import DISK_KEY, get_security
+from sparkdl._base.security import DISK_KEY, get_security
 from sparkdl.errors import ConfigError, require_package
 from sparkdl.storage.files import LocalFiles
 

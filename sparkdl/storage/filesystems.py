@@ -10,8 +10,8 @@ from datetime import timedelta
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._security import find_classic_session, get_applied_hadoop_settings
-from sparkdl.credentials import redact, redact_text
+from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.security import find_classic_session, get_applied_hadoop_settings
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, LocalFiles, to_local_path
 from sparkdl.storage.hadoop_settings import (

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from sparkdl._security import read_security
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
+from sparkdl._base.security import read_security
 from sparkdl.storage import files
 from sparkdl.storage.access import Access, limit_group
 from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, _open_filesystem, is_remote

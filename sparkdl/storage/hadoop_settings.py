@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-from sparkdl._security import find_classic_session, get_applied_hadoop_settings
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.security import find_classic_session, get_applied_hadoop_settings
 from sparkdl.errors import ConfigError
 
 KEY_STORES = "hadoop.security.credential.provider.path"

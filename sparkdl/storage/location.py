@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import INCOMPLETE, Files, list_paths, to_local_path
 from sparkdl.storage.filesystems import is_remote

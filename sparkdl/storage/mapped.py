@@ -11,9 +11,9 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._security import get_security
-from sparkdl._typing import Array
-from sparkdl.resources import available_memory
+from sparkdl._base.resources import available_memory
+from sparkdl._base.security import get_security
+from sparkdl._base.typing import Array
 
 LARGE, SHARE = 1 << 28, 8  # arrays of at least LARGE bytes and over 1/SHARE of free memory are file-backed
 PIECE = 1 << 22  # elements copied at a time

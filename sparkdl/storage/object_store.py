@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.storage.files import FileInfo, PathExistsError, PathNotFoundError, StorageError
 from sparkdl.storage.lock import claim_path

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.storage.commit import Staging
 from sparkdl.storage.files import (

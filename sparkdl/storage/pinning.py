@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import Cancelled, ConflictError
 from sparkdl.storage.files import FileInfo, Files, to_local_path
 from sparkdl.storage.markers import INNER_STAGING, SYSTEM_FILE, is_hidden

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl._security import find_classic_session
+from sparkdl._base.security import find_classic_session
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import open_filesystem
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import ConfigError, ConflictError
 from sparkdl.storage.access import HasAccess
 from sparkdl.storage.commit import Staging

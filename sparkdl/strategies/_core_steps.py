@@ -7,7 +7,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.train import StepResult, StepStats, StepVector

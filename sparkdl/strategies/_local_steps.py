@@ -13,7 +13,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.defaults.local_steps import EXACT_BITS, is_algorithm_specified
 from sparkdl.distributed.context import WorkerContext, split_rank_state
 from sparkdl.distributed.reduce.reduction import MEMORY

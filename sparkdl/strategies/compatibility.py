@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
+from sparkdl._base.omissions import apply_default
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
-from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BatchNorm, Dropout, Layer, OperatorGraph, Sequential
 from sparkdl.optim import Muon, Optimizer

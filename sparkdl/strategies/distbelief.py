@@ -8,13 +8,13 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import NATURAL
+from sparkdl._base.typing import Array
 from sparkdl.comm import allreduce, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
-from sparkdl.fields import NATURAL
 from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner

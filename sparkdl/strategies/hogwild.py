@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport, barrier
 from sparkdl.comm.transport.memory_sharing import shared_zeros
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps, allgather_numbers

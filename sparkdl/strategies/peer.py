@@ -12,7 +12,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, Protocol
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import NATURAL, check_fields
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import (
     Backend,
     ProcessGroupCredentials,
@@ -37,7 +38,6 @@ from sparkdl.distributed.restart_budget import RestartBudget
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError, TrainingError
-from sparkdl.fields import NATURAL, check_fields
 from sparkdl.strategies._advice import CommunicationMonitor, Remedy, advise_on_local_steps
 from sparkdl.strategies._local_steps import drop_replicas, estimate_default_averaging
 from sparkdl.strategies._resizing import is_finished, replace_shards

@@ -1,6 +1,6 @@
 """The strategies by their names in a configuration. Most are imported only when a fit uses them."""
 
-from sparkdl.lazy import LazyRegistry
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl.strategies.allreduce.strategy import AllReduce
 from sparkdl.strategies.averaging.strategy import ModelAveraging
 from sparkdl.strategies.base import Strategy

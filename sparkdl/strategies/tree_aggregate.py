@@ -19,12 +19,12 @@ from typing import TypeVar
 import numpy as np
 
 from sparkdl import simulate
-from sparkdl._typing import Array
+from sparkdl._base.fields import NATURAL, POSITIVE, check_fields
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.core import tree_aggregate
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
-from sparkdl.fields import NATURAL, POSITIVE, check_fields
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.strategies._resizing import train_through_driver

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.limits import check_memory
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data import DataInfo
-from sparkdl.limits import check_memory
 from sparkdl.nn import AsinhScaled, Layer, Loss, MemberMean, Model
 from sparkdl.nn.losses.regression import Quantile
 from sparkdl.nn.losses.standardized import replace_innermost_loss, unwrap_loss

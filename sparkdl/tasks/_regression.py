@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.nn import MAE, MSE, Loss
 from sparkdl.nn.losses.standardized import unwrap_loss

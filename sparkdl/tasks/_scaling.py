@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.nn import MAE, AsinhScaled, Loss, MemberMean, Quantile
 from sparkdl.nn.losses.standardized import adapt_to_target_scale, unwrap_loss

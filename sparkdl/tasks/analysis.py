@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Label
+from sparkdl._base.typing import Array, Label
 
 MAX_CLASSES = 40  # a larger confusion matrix is unreadable
 MAX_CLASS_NAME = 60  # characters

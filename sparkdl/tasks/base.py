@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER

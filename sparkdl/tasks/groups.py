@@ -14,7 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import from_arrow_schema, to_arrow, to_arrow_schema
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
@@ -24,7 +25,6 @@ from sparkdl.data.names import select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
-from sparkdl.versions import from_arrow_schema, to_arrow, to_arrow_schema
 
 Frame = Any  # a Spark DataFrame or a pyarrow Table; PySpark is imported only for the former
 GroupFunction = Callable[[pa.Table, Array], pa.Table | pa.RecordBatch | Iterable[pa.RecordBatch]]

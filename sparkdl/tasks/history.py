@@ -12,7 +12,8 @@ from typing import Any, ClassVar, Generic, TypeVar
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.limits import check_memory
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.copies import CopyTarget
@@ -21,7 +22,6 @@ from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.values import BOOLEAN, MISSING_MARKERS, PLAIN, parse_values
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.limits import check_memory
 from sparkdl.nn import Layer, Loss
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
 from sparkdl.tasks.groups import Frame, concat_marked, is_spark, open_groups

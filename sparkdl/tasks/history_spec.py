@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from typing_extensions import Self
 
-from sparkdl.codec.schema import Schema
+from sparkdl._base.codec.schema import Schema
 from sparkdl.data.io.values import TIME_FORMATS
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import resolve_column_storage

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data import DataFiles, DataInfo, PaddedTensor
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.files import FileDataset, open_file_dataset

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BinaryCrossEntropy, Layer, Loss

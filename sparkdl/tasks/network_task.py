@@ -8,10 +8,10 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.tasks.base import Task

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.data import DataInfo
 from sparkdl.nn import Loss
 from sparkdl.tasks.classification import Classification

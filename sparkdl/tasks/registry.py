@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from sparkdl._text import format_suggestion
+from sparkdl._base.lazy import LazyRegistry
+from sparkdl._base.text import format_suggestion
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import FunctionLoss, GraphLoss, InBatchContrastive, Loss
 from sparkdl.tasks._quantile import QuantileRegression
 from sparkdl.tasks._regression import Regression

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from importlib import metadata, resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from sparkdl._base.credentials import redact_text
 from sparkdl.api.custom_code import list_model_classes
 from sparkdl.api.model import TrainedModel, load
-from sparkdl.credentials import redact_text
 from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.errors import ConfigError, require_package
 from sparkdl.storage.upgrade import check_format_version

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import decode_base64_images, reject_image_paths
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, match_rows
 from sparkdl.api.inference.named_outputs import predict_named_outputs

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from sparkdl._base.credentials import redact, redact_text
 from sparkdl.api.model import TrainedModel
-from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import IncompleteError, InvalidValueError
 from sparkdl.tracking.background import BackgroundQueue
 from sparkdl.tracking.mlflow_model import build_connection_error, create_client, ensure_experiment, upload_model

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from sparkdl._base.credentials import redact
 from sparkdl.api.model import TrainedModel
-from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, require_package, reraise_as
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train.callbacks.base import Logs

@@ -8,16 +8,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal, cast
 
-from sparkdl.codec.schema import ClassRegistry, Schema
-from sparkdl.compiled.precision import Precision
-from sparkdl.data import DataInfo
-from sparkdl.data.shards.batch_plan import BatchPlan
-from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
-from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
-from sparkdl.defaults.local_steps import LocalStepPolicy
-from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
-from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import (
+from sparkdl._base.codec.schema import ClassRegistry, Schema
+from sparkdl._base.fields import (
     COUNT,
     FRACTION,
     POSITIVE,
@@ -26,8 +18,16 @@ from sparkdl.fields import (
     check_choice,
     check_fields,
 )
-from sparkdl.inputs import Inputs
-from sparkdl.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
+from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl.compiled.precision import Precision
+from sparkdl.data import DataInfo
+from sparkdl.data.shards.batch_plan import BatchPlan
+from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
+from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
+from sparkdl.defaults.local_steps import LocalStepPolicy
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import Model
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule

@@ -10,8 +10,8 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._plotting import create_subplots, escape_label
-from sparkdl._text import format_table, mark_macro
+from sparkdl._base.plotting import create_subplots, escape_label
+from sparkdl._base.text import format_table, mark_macro
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.figures import save_figure
 from sparkdl.storage.records import stringify_non_finite

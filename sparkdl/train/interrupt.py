@@ -17,7 +17,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Literal, Protocol
 
-from sparkdl._stopping import StopRequest, use_stop_request
+from sparkdl._base.stopping import StopRequest, use_stop_request
 from sparkdl.errors import Cancelled, Interrupted, TrainingError
 
 log = logging.getLogger(__name__)

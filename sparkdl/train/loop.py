@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from sparkdl._stopping import get_stop_request, shield_from_stop
+from sparkdl._base.stopping import get_stop_request, shield_from_stop
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.callbacks.monitor import require_known_direction

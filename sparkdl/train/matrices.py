@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.errors import ConfigError, InvalidValueError, reraise_as
 from sparkdl.nn import FeatureTokens, Graph, Layer, LocallyConnected2D, MemberDense, Model
 from sparkdl.nn.containers.sequential import Concat, Container

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import KernelStatus
 from sparkdl.storage.mapped import spill_to_file_if_large
 from sparkdl.storage.tensors import select_and_strip_prefix

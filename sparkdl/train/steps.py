@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, NamedTuple
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.state import TrainState
 from sparkdl.train.update import StepStats

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl._text import MACRO_AVERAGES
+from sparkdl._base.text import MACRO_AVERAGES
 
 ACRONYMS = {word: word.upper() for word in ("auc", "f1", "mae", "mase", "mb", "mse", "ndcg", "rmse")}
 ACRONYMS |= {"iou": "IoU", "r2": "R²"}

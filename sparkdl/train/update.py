@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim import Muon, Optimizer

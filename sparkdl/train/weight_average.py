@@ -16,7 +16,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.optim.blocks import iter_block_slices
 
 LAG = "weight_average_lag"

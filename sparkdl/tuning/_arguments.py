@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
-from sparkdl._typing import Label
+from sparkdl._base.typing import Label
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.api.training.dataset import adapt_to_columns
 from sparkdl.api.training.request import FitRequest, resolve_arguments

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from sparkdl._typing import Label
+from sparkdl._base.typing import Label
 from sparkdl.api.torch.modules import Adapted, find_factory, import_network_and_loss
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.data.spec import DataSpec

@@ -11,7 +11,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import from_arrow_schema
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -20,7 +21,6 @@ from sparkdl.data.source.opening import open_source
 from sparkdl.errors import DataError
 from sparkdl.tasks import OutputColumns
 from sparkdl.tasks.groups import Frame, get_schema, is_spark
-from sparkdl.versions import from_arrow_schema
 
 PREDICTION = "__sparkdl_prediction"
 PROBABILITY = "__sparkdl_probability"

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.recipes.selection import require_support
 from sparkdl.data import DataInfo

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from sparkdl._base.credentials import redact
 from sparkdl.config.settings import describe_hyperparameter_changes
-from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._text import format_table, mark_macro
+from sparkdl._base.codec.toml import format_toml_value, to_toml
+from sparkdl._base.text import format_table, mark_macro
 from sparkdl.api.model import TrainedModel
-from sparkdl.codec.toml import format_toml_value, to_toml
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.tuning.journal import TrialRecord
 

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from sparkdl._stopping import get_stop_request
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.errors import TrainingError
 from sparkdl.samplers import FinishedTrial, Trial
 from sparkdl.samplers.base import NextTrial

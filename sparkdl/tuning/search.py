@@ -20,7 +20,10 @@ from typing import Any
 from pyspark import InheritableThread
 from pyspark.sql import SparkSession
 
-from sparkdl._typing import Label
+from sparkdl._base.limits import MAX_TRIALS, check_limit
+from sparkdl._base.omissions import warn_of_lost_omissions
+from sparkdl._base.resources import available_cpus
+from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.specs import resolve_spec
@@ -45,12 +48,9 @@ from sparkdl.data.io.warnings import inherit_logged_warnings, warn_once
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.columns import Inference
-from sparkdl.defaults.omissions import warn_of_lost_omissions
 from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError, TrainingError
-from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
-from sparkdl.resources import available_cpus
 from sparkdl.samplers import Sampler, Trial
 from sparkdl.samplers.independent import GridSearch
 from sparkdl.samplers.space import Distribution, Space

@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
-from sparkdl._typing import Label
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.typing import Label
 from sparkdl.api.torch.modules import Adapted
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.api.training.function_losses import is_foreign_loss
@@ -24,7 +25,6 @@ from sparkdl.api.training.settings import (
     resolve_metrics,
     resolve_training_options,
 )
-from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import Config, apply_overrides
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import SCHEMA, ModelConfig, find_keys_defining_network, get_parameter_defaults

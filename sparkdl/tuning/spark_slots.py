@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._stopping import shield_from_stop
-from sparkdl._typing import Array
+from sparkdl._base.stopping import shield_from_stop
+from sparkdl._base.typing import Array
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error

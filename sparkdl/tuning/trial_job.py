@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from sparkdl._security import Security, get_security, inherit_security
-from sparkdl._stopping import get_stop_request
-from sparkdl._typing import Array
+from sparkdl._base.security import Security, get_security, inherit_security
+from sparkdl._base.stopping import get_stop_request
+from sparkdl._base.typing import Array
 from sparkdl.api.training.execution import train_on_shards
 from sparkdl.api.training.memory import check_training_memory
 from sparkdl.api.training.resume import StartingPoint

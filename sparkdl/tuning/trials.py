@@ -13,7 +13,10 @@ from typing import Any, cast
 
 import numpy as np
 
-from sparkdl._stopping import get_stop_request
+from sparkdl._base.codec.schema import NotSerializableError
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.dataset import Dataset, explain_preparation, inherit_reading, prepare_spec
 from sparkdl.api.training.execution import Outcome, finish
@@ -28,7 +31,6 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import UNNAMED
 from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends import LocalBackend, TaskSlots
-from sparkdl.codec.schema import NotSerializableError
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, SCHEMA, ModelConfig
 from sparkdl.config.sections import TuneConfig
@@ -36,9 +38,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Inputs
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import SearchProblem, Trial

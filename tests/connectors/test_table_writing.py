@@ -5,10 +5,10 @@ import shutil
 import deltalake
 import pytest
 
+from sparkdl._base.spark_settings import override_setting
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.errors import SparkdlError
-from sparkdl.spark_settings import override_setting
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.connectors import ROWS
 
@@ -193,7 +193,7 @@ def test_a_refused_dynamic_option_does_not_replace_the_whole_table(spark, tmp_pa
 
 
 def test_types_are_checked_where_the_assignment_policy_is_fixed(spark, monkeypatch):
-    monkeypatch.setattr("sparkdl.spark_settings.change_setting", lambda *_: False)
+    monkeypatch.setattr("sparkdl._base.spark_settings.change_setting", lambda *_: False)
     spark.sql("CREATE TABLE fixed_policy USING delta AS SELECT 1L x, 1 prediction")
     with pytest.raises(SparkdlError, match="'prediction' has type double, and the table stores int"):
         write(spark, "SELECT 2 x, 0.5D prediction", "default.fixed_policy")

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
 from sparkdl.ops.activation import FUSED_ACTIVATIONS

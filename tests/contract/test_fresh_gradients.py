@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import Ctx, Layout, ParamSpec
 from sparkdl.nn.gradients import (
     Gradients,

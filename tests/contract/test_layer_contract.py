@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import BatchNorm, Ctx, Layout
 from sparkdl.nn.codec import decode_layer, encode
 from tests.catalogue import LAYERS, LayerCase

@@ -14,8 +14,8 @@ import pytest
 
 import sparkdl
 from sparkdl import Callback, nn, optim
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.backends import LocalBackend
-from sparkdl.codec.location import ConfigLocation
 from sparkdl.comm import in_process_group
 from sparkdl.comm.gossip import Full, Ring
 from sparkdl.comm.transport.in_process import InProcessTransport

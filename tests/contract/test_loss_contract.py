@@ -8,7 +8,7 @@ import pickle
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import FunctionLoss, Quantile, Standardized
 from sparkdl.nn.codec import decode_loss, encode
 from tests.catalogue import LOSSES, LossCase

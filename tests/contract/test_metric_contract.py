@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.train import MetricSet
 from sparkdl.train import metrics as package
 from sparkdl.train.metrics import Metric

@@ -18,9 +18,9 @@ import pytest
 
 import sparkdl
 from sparkdl import Training
+from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
-from sparkdl.versions import tomllib
 from tests.support.draws import draw_cases
 from tests.support.reference import blobs, mlp
 

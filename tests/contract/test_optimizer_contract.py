@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.optim import LARS, SGD, Adadelta, AdaGrad, ElementwiseRule, Muon, Optimizer
 from sparkdl.optim.base import State
 from sparkdl.optim.registry import OPTIMIZERS as REGISTRY

@@ -19,7 +19,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, _security, fit, nn, optim
+from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn, optim
+from sparkdl._base import security as _security
 from sparkdl.backends import LocalBackend, ProcessBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.compress import Int8

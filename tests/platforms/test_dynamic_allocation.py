@@ -30,12 +30,12 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
 from sparkdl import Callback, DataSpec, TrainedModel, Training, fit, nn
+from sparkdl._base.versions import create_dataframe
 from sparkdl.comm import TransportOptions
 from sparkdl.distributed.driver import launch
 from sparkdl.errors import TrainingError
 from sparkdl.spark import waits as _waits
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
-from sparkdl.versions import create_dataframe
 from tests.support.callbacks import Does
 from tests.support.reference import blobs
 from tests.support.spark_processes import JVM, environment

@@ -12,7 +12,7 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import Ctx, Layout
 from sparkdl.nn.onnx import ImportedNetwork, from_onnx
 from sparkdl.nn.onnx.read import CONVERTERS

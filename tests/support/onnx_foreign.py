@@ -9,7 +9,7 @@ import numpy as np
 import onnxruntime
 from onnx import TensorProto, helper, numpy_helper
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 __all__ = ["Foreign", "close", "onnx_outputs"]
 

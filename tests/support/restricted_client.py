@@ -22,7 +22,7 @@ from pyspark.sql.connect import proto
 
 import sparkdl
 from sparkdl import lake
-from sparkdl._security import get_security
+from sparkdl._base.security import get_security
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.config import from_dict

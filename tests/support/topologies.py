@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.exchange import Mixer

@@ -17,9 +17,9 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
 import sparkdl
+from sparkdl._base.versions import create_dataframe
 from sparkdl.distributed.driver import launch
 from sparkdl.spark import waits as _waits
-from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs
 from tests.support.spark_processes import JVM
 

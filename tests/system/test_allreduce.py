@@ -24,6 +24,7 @@ from pyspark import BarrierTaskContext, TaskContext, inheritable_thread_target
 from pyspark.sql import DataFrame, SparkSession
 
 from sparkdl import Callback, CheckpointPlan, DataSpec, TrainedModel, Training, fit, nn
+from sparkdl._base.versions import create_dataframe
 from sparkdl.backends.spark.classic import blocked_jobs
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark._writing import _write_shard
@@ -32,7 +33,6 @@ from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import AllReduce
 from sparkdl.train import TrainState
-from sparkdl.versions import create_dataframe
 from tests.support.leaks import track_storage
 from tests.support.reference import blobs, mlp, tolerance
 

@@ -17,6 +17,7 @@ from test_allreduce import QUICK, SPEC, Saboteur, assert_same, net_with, train
 
 import sparkdl
 from sparkdl import Callback, nn
+from sparkdl._base.versions import create_dataframe
 from sparkdl.backends import TaskSlots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import Placement
@@ -32,7 +33,6 @@ from sparkdl.strategies import (
     TreeAggregate,
 )
 from sparkdl.train import TrainState
-from sparkdl.versions import create_dataframe
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import blobs
 

@@ -22,11 +22,11 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec, TrainedModel, Training
+from sparkdl._base.versions import create_dataframe
 from sparkdl.backends.spark.broadcast import broadcast_cached
 from sparkdl.data import Category
 from sparkdl.errors import DataError
 from sparkdl.nn import Dense, ReLU, Sequential
-from sparkdl.versions import create_dataframe
 from tests.support.spark_processes import environment
 
 ROWS = 60

@@ -21,10 +21,10 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl.__main__ import main
+from sparkdl._base.versions import create_dataframe
 from sparkdl.lake import Registry, ServedModel
 from sparkdl.ml import NeuralNetworkClassifier
 from sparkdl.tracking.mlflow_model import package_model
-from sparkdl.versions import create_dataframe
 from tests.conftest import DRAW
 from tests.support.scoring import draw_table, fit_linear_model, post_to_mlflow, predict_with_onnx, set_spark_conf
 

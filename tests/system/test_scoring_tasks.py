@@ -15,6 +15,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec
+from sparkdl._base.spark_settings import override_setting
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import Text
@@ -23,7 +24,6 @@ from sparkdl.data.spark import scoring_tasks
 from sparkdl.data.spark._input_plan import explain
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
-from sparkdl.spark_settings import override_setting
 from tests.support.pretrained import GOLDEN
 from tests.support.scoring_ledger import read_ledger, record_batches
 

@@ -15,7 +15,7 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import credentials
+from sparkdl._base import credentials
 from sparkdl.comm.transport import stream
 from sparkdl.dashboard.board import board
 from sparkdl.data.shards import shard

@@ -10,8 +10,8 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl import DataSpec, Training
+from sparkdl._base.versions import create_dataframe
 from sparkdl.nn import MSE, Dense
-from sparkdl.versions import create_dataframe
 
 
 @pytest.mark.versions

@@ -9,11 +9,11 @@ import pytest
 from pyspark.sql import functions as F
 
 import sparkdl
+from sparkdl._base.versions import to_arrow
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.spark import SparkSource
 from sparkdl.ml import NeuralNetworkClassifier
 from sparkdl.tuning import distill
-from sparkdl.versions import to_arrow
 
 ZONE = "spark.sql.session.timeZone"
 COLUMNS = ["id % 7 / 7 x", "concat('shop ', chr(97 + id % 3)) shop", "id % 2 y", "id / 3 price"]

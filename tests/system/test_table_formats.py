@@ -9,13 +9,13 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 
+from sparkdl._base.spark_settings import override_setting
+from sparkdl._base.versions import to_arrow
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.expressions import build_partition_filter
 from sparkdl.lake.sources.factory import open_source
-from sparkdl.spark_settings import override_setting
-from sparkdl.versions import to_arrow
 from tests.conftest import DRAW
 
 deltalake = pytest.importorskip("deltalake")

@@ -16,6 +16,7 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl import DataSpec, Training
+from sparkdl._base.versions import create_dataframe
 from sparkdl.api.sources import materialize_shards
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.cli import job
@@ -26,7 +27,6 @@ from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.optim import AdaGrad
 from sparkdl.strategies import AllReduce, Strategy, TreeAggregate
-from sparkdl.versions import create_dataframe
 
 ROOT = Path(__file__).resolve().parents[2]
 SPEC = DataSpec(

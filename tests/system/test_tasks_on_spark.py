@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl._base.versions import create_dataframe
 from sparkdl.cli.commands import predict, train
 from sparkdl.data.spark import arrow_function
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
-from sparkdl.versions import create_dataframe
 from tests.support.task_rows import FEATURES, fit_quickly, make_rows
 
 pytestmark = pytest.mark.long

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec
+from sparkdl._base.versions import to_arrow
 from sparkdl.api.sources import materialize_shards
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import PredictionOutputOptions
@@ -21,7 +22,6 @@ from sparkdl.data import read_path
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
-from sparkdl.versions import to_arrow
 from tests.support.commands import require_success, run_command
 from tests.support.text_files import REJECTED, ROWS, SPEC, VARIANTS
 

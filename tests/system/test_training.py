@@ -29,6 +29,7 @@ from test_allreduce import alive
 import sparkdl
 from sparkdl import Callback, CheckpointPlan, DataSpec, EarlyStopping, TrainedModel, Training, fit, nn
 from sparkdl.__main__ import main
+from sparkdl._base.versions import create_dataframe
 from sparkdl.backends import base
 from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.core.tree_aggregate import tree_sum
@@ -38,7 +39,6 @@ from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import TreeAggregate
 from sparkdl.train import TrainState
-from sparkdl.versions import create_dataframe
 from tests.support.leaks import track_storage
 from tests.support.reference import blobs, mlp, tolerance
 

@@ -9,13 +9,13 @@ import pytest
 from pyspark.sql import SparkSession
 
 import sparkdl
+from sparkdl._base.versions import create_dataframe
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.cli.command import run_command_reporting_errors, start_session
 from sparkdl.data.spark import handles
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError
 from sparkdl.spark import waits as _waits
-from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs
 from tests.support.waits import BusySlots, impatient_monitor, train, wait_until
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from sparkdl._base.credentials import redact, redact_text
 from sparkdl.config import from_dict
-from sparkdl.credentials import redact, redact_text
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_port_before_a_path_with_an_at_sign_is_not_a_password(url):
     ],
 )
 def test_sql_credentials_are_masked_in_settings_and_later_messages(clause, secret, monkeypatch):
-    monkeypatch.setattr("sparkdl.credentials._known_secrets", set())
+    monkeypatch.setattr("sparkdl._base.credentials._known_secrets", set())
     sql = f"SELECT * FROM {clause.format(secret)}"
     masked = redact({"lake": {"sql": sql}})
     assert masked["lake"]["sql"] == f"SELECT * FROM {clause.replace('12/', '').format('***masked***')}"
@@ -127,7 +127,7 @@ def test_sql_without_credentials_is_unchanged(condition):
     ],
 )
 def test_sql_keys_are_masked_in_settings_arguments_and_later_messages(query, monkeypatch):
-    monkeypatch.setattr("sparkdl.credentials._known_secrets", set())
+    monkeypatch.setattr("sparkdl._base.credentials._known_secrets", set())
     key = "6d6164652d757021"
     masked = query.format("***masked***")
     assert redact(query.format(key), "lake.sql") == redact(masked, "lake.sql") == masked

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from sparkdl._typing import Shape
+from sparkdl._base.limits import MAX_LIST_LENGTH
+from sparkdl._base.typing import Shape
 from sparkdl.api.autoconfig.kinds import LONG_ROW_RATIO, SHORT_LIST
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.data import Categories, DataInfo, Words
@@ -16,7 +17,6 @@ from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
-from sparkdl.limits import MAX_LIST_LENGTH
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
 log = logging.getLogger(__name__)

@@ -10,9 +10,9 @@ from typing import Any
 
 import jinja2
 
+from sparkdl._base.credentials import redact
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import DataConfig
-from sparkdl.credentials import redact
 from sparkdl.nn import Loss
 from sparkdl.tasks.registry import MULTILABEL, NETWORK_TASKS, REGRESSION, TASKS
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._base.sources import SettingSource
 from sparkdl.api.autoconfig.profile import DENSITY_ROWS, measure_word_vectors
 from sparkdl.data import Category, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
@@ -37,7 +38,6 @@ from sparkdl.data.tabular.string_columns import (
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.defaults.columns import Inference
-from sparkdl.defaults.sources import SettingSource
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl._text import format_names
+from sparkdl._base.text import format_names
 from sparkdl.api.autoconfig.kinds import SHORT_LIST, choose_kind, explain_unusable
 from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.api.autoconfig.selection import OWN_NETWORK, Selection

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import fits_int64, is_number
 from sparkdl.data.tabular.kinds.tensors import unnest
 

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.api.autoconfig.files import FileContent, find_file_content
 from sparkdl.api.autoconfig.lists import MAX_VALUES, ListProfile, profile_lists
 from sparkdl.data.conventions.chats import parse_chat

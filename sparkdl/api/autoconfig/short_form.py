@@ -8,7 +8,9 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from sparkdl._text import format_names, match_name
+from sparkdl._base.credentials import redact
+from sparkdl._base.sources import STORED_MODEL, Decision, SettingSource
+from sparkdl._base.text import format_names, match_name
 from sparkdl.api.autoconfig.choice import choose
 from sparkdl.api.autoconfig.folders import open_folder, select_split
 from sparkdl.api.autoconfig.inference import infer_config
@@ -24,7 +26,6 @@ from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.settings import FitSettings, resolve_component
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.config.sections import DataConfig
-from sparkdl.credentials import redact
 from sparkdl.data.schema import advise_on_header
 from sparkdl.data.source.array_pairs import FEATURES
 from sparkdl.data.source.base import Source
@@ -32,7 +33,6 @@ from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_
 from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import choose_model_task
-from sparkdl.defaults.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss
 from sparkdl.nn.torch_types import is_lightning_module, is_torch_module

@@ -6,6 +6,7 @@ import os
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.omissions import apply_defaults
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, load, parse_data_info
 from sparkdl.api.training.presets import PRETRAINED, RECIPES, map_layer_types_to_config_keys
@@ -15,7 +16,6 @@ from sparkdl.config.sections import CheckpointConfig
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.nn.losses.standardized import unwrap_loss

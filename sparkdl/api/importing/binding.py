@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.specs import expect_image_files
 from sparkdl.api.training.columns import (

@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Literal
 
-from sparkdl._hints import OTHER_WAY, PRETRAINED_KEYWORDS, explain_unsupported_keywords
-from sparkdl._typing import Label
+from sparkdl._base.hints import OTHER_WAY, PRETRAINED_KEYWORDS, explain_unsupported_keywords
+from sparkdl._base.typing import Label
 from sparkdl.api.inference.open_columns import OPEN
 from sparkdl.api.model import TrainedModel, is_onnx_file
 from sparkdl.api.registries import EXPORTERS, LOADERS

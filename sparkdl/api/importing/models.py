@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._hints import OTHER_WAY
-from sparkdl._typing import Label
+from sparkdl._base.hints import OTHER_WAY
+from sparkdl._base.typing import Label
 from sparkdl.api.importing.columns import describe_data
 from sparkdl.api.importing.onnx_files import import_onnx_model, read_onnx_file
 from sparkdl.api.importing.outputs import describe_outputs

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.importing.binding import describe_onnx_network
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features

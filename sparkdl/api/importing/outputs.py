@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Label, Shape
+from sparkdl._base.typing import Label, Shape
 from sparkdl.api.importing.columns import Network
 from sparkdl.data import DataInfo
 from sparkdl.data.labels import LabelMap

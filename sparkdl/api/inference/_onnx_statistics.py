@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import Time
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT, KEY_SHIFTS
 from sparkdl.data.tabular.encoder import TableEncoder

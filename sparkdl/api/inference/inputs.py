@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._images import encode_png
-from sparkdl._typing import Array
+from sparkdl._base.images import encode_png
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import read_rows
 from sparkdl.data import Categories, Chat, DataInfo, PaddedTensor, Tensor, Text
@@ -27,7 +28,6 @@ from sparkdl.data.source.frames import ArrowStream, convert_frame, is_instance, 
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError, reraise_as
-from sparkdl.inputs import Inputs
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.inputs import Inputs, concatenate_padded
+from sparkdl._base.typing import Array, Label, Shape
+from sparkdl._base.versions import from_arrow_schema
 from sparkdl.data import DataInfo, Number, Words
 from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
@@ -29,7 +31,6 @@ from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import Inputs, concatenate_padded
 from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -40,7 +41,6 @@ from sparkdl.tasks.lifecycle import Network
 from sparkdl.tasks.registry import get_task
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
-from sparkdl.versions import from_arrow_schema
 
 if TYPE_CHECKING:
     from pyspark.sql.types import StructType

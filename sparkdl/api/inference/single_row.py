@@ -16,7 +16,7 @@ from typing import Any, cast
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import log_unseen_categories
 from sparkdl.data import DataInfo
 from sparkdl.data.io.python_times import convert_numpy_time

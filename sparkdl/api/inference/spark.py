@@ -17,7 +17,8 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._typing import Shape
+from sparkdl._base.spark_settings import read_setting
+from sparkdl._base.typing import Shape
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
@@ -45,7 +46,6 @@ from sparkdl.nn.transforms.quantize import count_quantizable_madds
 from sparkdl.ops.int8 import Int8Matrix, has_int8_kernel
 from sparkdl.spark.jobs import require_running_session
 from sparkdl.spark.waits import watch_jobs
-from sparkdl.spark_settings import read_setting
 
 log = logging.getLogger(__name__)
 

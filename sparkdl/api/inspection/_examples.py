@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.error_analysis import (
     _encode_data_url,

@@ -15,8 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Array, Label
+from sparkdl._base.limits import MAX_REPEATS, check_limit
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo
@@ -25,7 +26,6 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
 from sparkdl.errors import ConfigError
-from sparkdl.limits import MAX_REPEATS, check_limit
 
 __all__ = ["Attributions"]
 

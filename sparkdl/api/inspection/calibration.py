@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._plotting import create_subplots, escape_label
-from sparkdl._text import format_table
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.limits import check_limit
+from sparkdl._base.plotting import create_subplots, escape_label
+from sparkdl._base.text import format_table
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import sum_metrics, sum_over_data_shards
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.limits import check_limit
 from sparkdl.storage.figures import save_figure
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.metrics.base import divide_or_zero

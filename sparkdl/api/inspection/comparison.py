@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._text import format_names, format_table, mark_macro
-from sparkdl._typing import Array, Label
+from sparkdl._base.text import format_names, format_table, mark_macro
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.open_columns import bind_columns
 from sparkdl.api.inspection.evaluate import drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Label
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.copies import has_clusters

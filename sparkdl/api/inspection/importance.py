@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._plotting import create_subplots, escape_label
-from sparkdl._text import format_table, mark_macro
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_REPEATS, check_limit, check_memory
+from sparkdl._base.plotting import create_subplots, escape_label
+from sparkdl._base.text import format_table, mark_macro
+from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.limits import MAX_REPEATS, check_limit, check_memory
 from sparkdl.storage.figures import save_figure
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from sparkdl._text import format_table, mark_macro
+from sparkdl._base.text import format_table, mark_macro
 from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.storage.records import stringify_non_finite
 

@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.inputs import LABEL_PADDING
 from sparkdl.api.training.columns import Column, has_positions, scales_arrays
 from sparkdl.data import PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type, is_list
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.binding import Signature, stack_columns
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError

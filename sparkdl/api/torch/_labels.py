@@ -6,7 +6,7 @@ import logging
 from dataclasses import replace
 from typing import Any
 
-from sparkdl._text import format_names
+from sparkdl._base.text import format_names
 from sparkdl.api.autoconfig.label_reading import resolve_multilabel_target
 from sparkdl.api.autoconfig.labels import MAX_TEXT_LABELS
 from sparkdl.data.io.normalize import normalize_string

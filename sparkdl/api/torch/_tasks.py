@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
+from sparkdl._base.inputs import LABEL_PADDING
 from sparkdl.api.training.columns import Column, scales_arrays
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import GraphLoss, Loss, OperatorGraph
 from sparkdl.nn.losses.graph_probing import prefers_true_class, takes_binary_logits
 from sparkdl.tasks.registry import (

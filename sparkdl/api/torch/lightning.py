@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.sources import SettingSource
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.torch.schedulers import DeferredSchedule, convert_scheduler, is_torch_scheduler, record_schedule
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.config import apply_overrides
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.optim import ConstantRate, Schedule

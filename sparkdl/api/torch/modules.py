@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Label
+from sparkdl._base.typing import Label
 from sparkdl.api.autoconfig.label_reading import resolve_mask_loss, resolve_multilabel_target
 from sparkdl.api.importing.binding import (
     check_feature,

@@ -15,8 +15,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Array
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Schedule
 from sparkdl.optim.groups import GroupPlateau, RecordedSchedule

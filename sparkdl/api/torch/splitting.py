@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.operators.guards import ROWS, Guard

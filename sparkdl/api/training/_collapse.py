@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Joint, Loss, MemberMean, Model, Reconstruction, Triplet
 

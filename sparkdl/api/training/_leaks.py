@@ -10,7 +10,7 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.training.sample import Rows
 from sparkdl.data import DataInfo
 from sparkdl.data.shards.hashing import hash_rows

@@ -12,8 +12,8 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-from sparkdl.defaults.omissions import apply_default
-from sparkdl.defaults.sources import SettingSource
+from sparkdl._base.omissions import apply_default
+from sparkdl._base.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.contrastive import shares_negatives

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.sample import MAX_VALUES, MIN_ROWS, count_scorable_rows, read_weighted_rows

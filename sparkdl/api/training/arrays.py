@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.training.sample import read_spaced_rows
 from sparkdl.backends import Backend, Shards

@@ -10,16 +10,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.fields import PretrainedName
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference.open_columns import OPEN, bind_columns
 from sparkdl.api.model import TrainedModel
-from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import Config
 from sparkdl.config.choices import NETWORKS, names_pretrained_model
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import encoders_to_tensors, find_model_type
-from sparkdl.fields import PretrainedName
 from sparkdl.nn.torch_types import is_lightning_module, list_overrides
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.checkpoint.warm_start import MODEL, SavedWeights, read_pretrained_encoders

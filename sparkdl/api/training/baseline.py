@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.training.sample import MAX_VALUES, Rows
 from sparkdl.data import DataInfo
 from sparkdl.nn import GraphLoss, Loss, Model, OperatorGraph, PerPixel, PerStep, SoftmaxCrossEntropy

@@ -11,7 +11,7 @@ from functools import partial
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop
 from sparkdl.api.training.sample import count_scorable_rows, read_spaced_rows

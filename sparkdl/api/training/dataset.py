@@ -12,7 +12,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
-from sparkdl._counting import show_count
+from sparkdl._base import sources
+from sparkdl._base.counting import show_count
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.api.autoconfig.encodings import INFERRED
 from sparkdl.api.autoconfig.label_reading import resolve_multilabel_target
 from sparkdl.api.autoconfig.reading import infer_columns, infer_label_unit
@@ -48,12 +51,10 @@ from sparkdl.data.stats.time_split import (
 )
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
-from sparkdl.defaults import holdout, networks, sources
+from sparkdl.defaults import holdout, networks
 from sparkdl.defaults.columns import Inference, limit_inference
 from sparkdl.defaults.constraints import name_length_setting
-from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.resuming import describe_given
-from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.upgrade import warn_of_defaults_version

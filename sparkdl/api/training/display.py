@@ -11,8 +11,8 @@ from typing import Any
 
 from typing_extensions import Self
 
-from sparkdl._counting import DISPLAY, use_value
-from sparkdl._text import mark_macro
+from sparkdl._base.counting import DISPLAY, use_value
+from sparkdl._base.text import mark_macro
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.plan import FitPlan

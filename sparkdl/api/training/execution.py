@@ -12,8 +12,9 @@ from typing import cast
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._stopping import StopRequest
-from sparkdl._typing import Array
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.stopping import StopRequest
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._collapse import check_loss_cannot_collapse
 from sparkdl.api.training.balance import can_balance, has_large_batches
@@ -39,7 +40,6 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import TrainingError
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.optim.blocks import iter_block_slices

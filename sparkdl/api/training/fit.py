@@ -10,9 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._hints import explain_unsupported_keywords
-from sparkdl._stopping import StopRequest
-from sparkdl._typing import Label
+from sparkdl._base.fields import check_choice
+from sparkdl._base.hints import explain_unsupported_keywords
+from sparkdl._base.omissions import warn_of_lost_omissions
+from sparkdl._base.stopping import StopRequest
+from sparkdl._base.typing import Label
 from sparkdl.api.autoconfig.short_form import Call, GivenArguments, complete_call
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.model import TrainedModel
@@ -43,9 +45,7 @@ from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.source.array_pairs import accept_separate_labels
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.omissions import warn_of_lost_omissions
 from sparkdl.errors import ConfigError
-from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from typing import Any
 
+from sparkdl._base.sources import USER, Decision, SettingSource
 from sparkdl.api.autoconfig.short_form import Call
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.specs import resolve_spec
@@ -17,7 +18,6 @@ from sparkdl.api.training.settings import FitSettings, resolve_training_options
 from sparkdl.config import Config
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import list_guesses
-from sparkdl.defaults.sources import USER, Decision, SettingSource
 from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback
 

@@ -10,12 +10,12 @@ from typing import Any, cast
 
 import numpy as np
 
-from sparkdl._typing import Label, Shape
+from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.typing import Label, Shape
 from sparkdl.api.training.columns import Column
 from sparkdl.api.training.settings import resolve_component
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
-from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import FunctionLoss, GraphLoss, Joint, Loss, OperatorGraph, SoftmaxCrossEntropy
 from sparkdl.nn.losses.probing import ROWS, Targets, draw_outputs, takes_class_indices
 from sparkdl.nn.torch_types import is_torch_module

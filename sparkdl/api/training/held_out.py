@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.batch_norm import measure_statistics
 from sparkdl.api.training.finishing import FinishedLoop

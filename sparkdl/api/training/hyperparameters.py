@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from sparkdl._base.sources import CHECKPOINT, Decision
 from sparkdl.api.training.recipes.base import Choice, Recipe
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
@@ -16,7 +17,6 @@ from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.local_steps import LocalStepPolicy
 from sparkdl.defaults.resuming import RuleValues
-from sparkdl.defaults.sources import CHECKPOINT, Decision
 from sparkdl.strategies import Strategy
 from sparkdl.train import TimeBudget
 

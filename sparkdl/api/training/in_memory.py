@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.data import ShardReader

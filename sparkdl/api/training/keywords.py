@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import Any
 
-from sparkdl._hints import PRETRAINED_KEYWORDS, WITHOUT
+from sparkdl._base.hints import PRETRAINED_KEYWORDS, WITHOUT
+from sparkdl._base.omissions import apply_defaults
 from sparkdl.api.specs import require_agreement
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
 from sparkdl.config.choices import PRETRAINED_HINT, describe_pretrained
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.errors import ConfigError
 from sparkdl.train.config import Training
 

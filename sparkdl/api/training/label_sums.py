@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.info import encode_keys, get_statistics, replace_statistics

@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._base.limits import MIN_CHECKED_BYTES
+from sparkdl._base.resources import available_memory, measure_process_headroom
 from sparkdl.api.training.workload import find_frozen_parameters
 from sparkdl.backends import Backend, Shards
 from sparkdl.backends.base import find_hidden_memory_limit
 from sparkdl.data import ShardHandle
-from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn import Model
 from sparkdl.nn.memory import count_largest_activation, require_memory
-from sparkdl.resources import available_memory, measure_process_headroom
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import get_task

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from sparkdl._base.inputs import Inputs
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.config.choices import MODULE_FACTORY_RULE
 from sparkdl.data import DataInfo
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Inputs
 from sparkdl.nn import (
     Embedding,
     FunctionLoss,

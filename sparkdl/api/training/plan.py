@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from sparkdl._base.sources import DEFAULT, Decision, SettingSource
 from sparkdl.api.autoconfig.encodings import INFERRED
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.splitting import (
@@ -42,7 +43,6 @@ from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.defaults.resuming import RuleValues
-from sparkdl.defaults.sources import DEFAULT, Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy

@@ -13,14 +13,14 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
-from sparkdl._stopping import get_stop_request
-from sparkdl._typing import Array
+from sparkdl._base.sources import Decision, SettingSource
+from sparkdl._base.stopping import get_stop_request
+from sparkdl._base.typing import Array
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.compiled import kernel_status
 from sparkdl.compiled.precision import PRECISIONS, Precision
 from sparkdl.data import ShardHandle, ShardReader
-from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.train import FitSpec, ShardWorker
 
 log = logging.getLogger(__name__)

@@ -7,12 +7,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl.config.choices import ModelConfig, names_pretrained_model
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import TargetScale
 from sparkdl.data.spec import DataSpec
-from sparkdl.lazy import LazyRegistry
 
 SAVED_SIZES = "model"  # the section of a saved network's flat configuration that has the sizes of its weights
 SAVED_BAGS = f"{SAVED_SIZES}.bags"  # present if the network is bagged

@@ -6,13 +6,13 @@ import os
 from dataclasses import replace
 from typing import Any
 
+from sparkdl._base.codec.location import resolve_path
 from sparkdl.api.torch.schedulers import PendingSchedule
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.recipes.selection import describe_network, mask_arguments
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.codec.location import resolve_path
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.repeating import record_arguments
 from sparkdl.nn.imported import get_import_record

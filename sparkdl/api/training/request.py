@@ -13,7 +13,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from sparkdl._typing import Label
+from sparkdl._base.sources import USER, Decision, SettingSource
+from sparkdl._base.typing import Label
 from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_label
 from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.model import TrainedModel
@@ -39,7 +40,6 @@ from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.defaults.negatives import can_share_negatives
-from sparkdl.defaults.sources import USER, Decision, SettingSource
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import InBatchContrastive
 from sparkdl.nn.torch_types import is_lightning_module

@@ -15,7 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.typing import Array
 from sparkdl.api.filesystem import resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
@@ -38,11 +40,9 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.spec import SCALING, DataSpec
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.text.encoders import restore_encoders
-from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.defaults.resuming import build_record, find_stored_values
 from sparkdl.errors import ConfigError, reraise_as
-from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Layout, OperatorGraph
 from sparkdl.nn.bags import BAG_PREFIX, infer_tabular_arguments
 from sparkdl.nn.codec import decode_layer, encode

@@ -9,8 +9,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from sparkdl._text import format_suggestion, match_name
-from sparkdl._typing import Shape
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.sources import Decision
+from sparkdl._base.text import format_suggestion, match_name
+from sparkdl._base.typing import Shape
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.torch.schedulers import record_schedule
 from sparkdl.api.training._loss_groups import check_groups
@@ -19,7 +21,6 @@ from sparkdl.api.training.presets import RECIPES, Preset, find_hyperparameter_pr
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.recipes.selection import choose_recipe
-from sparkdl.codec.location import ConfigLocation
 from sparkdl.config import apply_overrides
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import NETWORKS, SCHEMA, ModelConfig, names_pretrained_model
@@ -33,7 +34,6 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import fixes_batches
 from sparkdl.defaults.large_batch import scale_to_large_batches
 from sparkdl.defaults.local_steps import choose_policy
-from sparkdl.defaults.sources import Decision
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import (
     Layer,

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._stopping import get_stop_request
-from sparkdl._typing import Array
+from sparkdl._base.stopping import get_stop_request
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.baseline import find_constant_outputs, predict_constant
 from sparkdl.api.training.finishing import FinishedLoop, assess

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._stopping import get_stop_request
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel

@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from sparkdl._base.sources import SettingSource
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.workload import Exchange, Workload, estimate_start_s
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.strategies import AllReduce, Strategy

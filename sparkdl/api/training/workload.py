@@ -14,11 +14,11 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._base.inputs import Inputs
 from sparkdl.api.training.balance import can_balance
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError, reraise_as
-from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, EmbeddingBag, Model
 from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.layers.encoders import estimate_layer_costs

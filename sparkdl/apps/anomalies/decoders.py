@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.anomalies.network import DenoisingLoss
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.categories import CategoryFeatureEncoder

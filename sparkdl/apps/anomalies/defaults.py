@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from sparkdl._base.omissions import apply_default, apply_defaults
+from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.holdout import fill_validation
-from sparkdl.defaults.omissions import apply_default, apply_defaults
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks.network_task import Defaults
 from sparkdl.train.config import Training

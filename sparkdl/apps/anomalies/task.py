@@ -13,7 +13,9 @@ import pyarrow.compute as pc
 from typing_extensions import Self
 
 from sparkdl import nn
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import COUNT, NATURAL, Interval, check_fields
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.anomalies import defaults
 from sparkdl.apps.anomalies.decoders import RowDecoder, ScoreDecoder
 from sparkdl.apps.anomalies.metrics import RANKINGS, UNKNOWN, ReconstructionError, Threshold
@@ -27,9 +29,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError, DataError, reraise_as
-from sparkdl.fields import COUNT, NATURAL, Interval, check_fields
 from sparkdl.tasks.analysis import MAX_MISTAKES, ErrorAnalysis
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, ValueDecoder

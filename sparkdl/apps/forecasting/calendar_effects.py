@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.frequency import DAY, WEEK, Frequency
 from sparkdl.apps.forecasting.outliers import remove_spikes
 from sparkdl.apps.forecasting.panel import Panel

@@ -7,7 +7,7 @@ from itertools import product
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.forecasting.loss import MASE_FACTOR, compare, compute_mase, compute_simple_mase
 from sparkdl.tasks.history import GainSpread
 from sparkdl.train import Metric

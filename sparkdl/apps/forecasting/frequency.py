@@ -13,10 +13,10 @@ from zoneinfo import ZoneInfo, available_timezones
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_INTEGER, check_limit
+from sparkdl._base.typing import Array
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.limits import MAX_INTEGER, check_limit
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.time_columns import convert_times, find_placeholder, restore_times
 

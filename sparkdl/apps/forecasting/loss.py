@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.forecasting.windows import Windows
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import resolve_sample_weights

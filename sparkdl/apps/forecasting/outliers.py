@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 DISTANCE = 2  # to the neighbors, which is the widest spike that is found
 USUAL_QUANTILE = 0.8  # of the absolute changes between consecutive values

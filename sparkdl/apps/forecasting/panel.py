@@ -10,7 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_INTEGER
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.frequency import (
     BUSINESS_END,
     BUSINESS_START,
@@ -24,7 +25,6 @@ from sparkdl.apps.forecasting.frequency import (
 )
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.errors import DataError
-from sparkdl.limits import MAX_INTEGER
 
 MAX_STANDARD_DEVIATIONS = 10.0
 MIN_COARSE_ROWS = 12  # evenly spaced rows that show that a series has a lower frequency, rather than gaps

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.frequency import DAY, WEEK, Frequency, Times, parse_frequency, read_times, write_times
 from sparkdl.apps.forecasting.panel import name_series, read_numbers
 from sparkdl.apps.forecasting.spec import SERIES, VALUE, TimeSeries

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 HALF_LIFE = 4.0  # in cycles, of a cycle's weight
 FIRST_BAND = 6  # the widest moving average spans this fraction of a cycle

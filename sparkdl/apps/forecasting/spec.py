@@ -11,11 +11,11 @@ from typing import Literal
 
 from typing_extensions import Self
 
+from sparkdl._base.fields import COUNT, check_fields
+from sparkdl._base.limits import MAX_INTEGER, check_limit
 from sparkdl.apps.forecasting.frequency import parse_frequency
 from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, check_fields
-from sparkdl.limits import MAX_INTEGER, check_limit
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.time_columns import check_time_format
 

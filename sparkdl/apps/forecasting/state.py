@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting import frequency as grids
 from sparkdl.apps.forecasting.frequency import Frequency
 from sparkdl.apps.forecasting.panel import Panel, read_numbers, take

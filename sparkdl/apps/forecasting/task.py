@@ -16,7 +16,8 @@ import pyarrow.compute as pc
 from typing_extensions import Self
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.limits import measure_free_memory
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.combination import CombinationWeights, MaseSpread
 from sparkdl.apps.forecasting.frequency import Frequency
 from sparkdl.apps.forecasting.loss import MASE, TAIL, CalibrationFactors, ForecastLoss, IntervalCoverage, build_targets
@@ -31,7 +32,6 @@ from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.limits import measure_free_memory
 from sparkdl.optim import AdamW, Clip, Cosine, WarmUp
 from sparkdl.tasks.decoders import to_list_column
 from sparkdl.tasks.groups import (

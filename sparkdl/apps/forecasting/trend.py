@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.seasons import TINY, estimate_chance_share, estimate_profile
 
 HALF_LIVES = np.array([0.2, 0.8, 2, 5, 12, 30, 100])  # of the level, in steps

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.forecasting.calendar_effects import CalendarEffects, list_cycles
 from sparkdl.apps.forecasting.outliers import remove_spikes
 from sparkdl.apps.forecasting.panel import Panel, take

@@ -14,8 +14,9 @@ from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
-from sparkdl._images import open_reduced_image, read_deep_pixels
-from sparkdl._typing import Shape
+from sparkdl._base.images import open_reduced_image, read_deep_pixels
+from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
+from sparkdl._base.typing import Shape
 from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
 from sparkdl.data.source.base import Source
@@ -27,7 +28,6 @@ from sparkdl.data.vision.ranges import choose_pixel_range
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
 from sparkdl.data.vision.views import ANY_RANGE
 from sparkdl.errors import ConfigError
-from sparkdl.limits import MAX_RESIZED_SIDE, check_limit, explain_memory_error
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 
 log = logging.getLogger(__name__)

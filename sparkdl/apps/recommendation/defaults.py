@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from sparkdl._base.omissions import apply_default
+from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
-from sparkdl.defaults.omissions import apply_default
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn.layers.next_item import ITEM_TABLE
 from sparkdl.optim import AdamW, ConstantRate
 from sparkdl.tasks.network_task import Defaults

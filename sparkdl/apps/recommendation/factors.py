@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.histories import read_histories
 from sparkdl.apps.recommendation.ranking import select_top_k
 from sparkdl.apps.recommendation.recommender import Recommender, split_users

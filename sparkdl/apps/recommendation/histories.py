@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.catalog import Catalog, cast_ids, check_ids_exact
 from sparkdl.apps.recommendation.spec import Interactions
 from sparkdl.data.io.arrow import is_text

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.histories import pair_keys
 from sparkdl.apps.recommendation.ranking import Lists, merge_lists, select_top_k
 from sparkdl.errors import require_package

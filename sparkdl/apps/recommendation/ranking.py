@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.histories import Histories, pair_keys
 from sparkdl.nn.layers.next_item import RANK
 from sparkdl.ops.matmul import matmul

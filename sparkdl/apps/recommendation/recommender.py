@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.apps.recommendation.catalog import Catalog, cast_ids
 from sparkdl.apps.recommendation.histories import MAX_EVENTS, Histories, read_histories
 from sparkdl.apps.recommendation.item_index import ItemIndex, build_index

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 from numbers import Integral, Real
 
+from sparkdl._base.limits import MAX_EMBEDDING_DIM, check_limit
 from sparkdl.errors import ConfigError
-from sparkdl.limits import MAX_EMBEDDING_DIM, check_limit
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.time_columns import check_time_format
 

@@ -15,7 +15,10 @@ import pyarrow.compute as pc
 from typing_extensions import Self
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import create_dataframe
 from sparkdl.apps.recommendation import defaults, histories, item_index
 from sparkdl.apps.recommendation.catalog import Catalog, cast_ids, choose_id_type, open_ids
 from sparkdl.apps.recommendation.ranking import LIST_METRICS, RankMetric, RankSpread
@@ -24,9 +27,7 @@ from sparkdl.apps.recommendation.spec import Interactions, check_count
 from sparkdl.data import DataInfo
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError, DataError, reraise_as
-from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.tasks.groups import (
     Frame,
     GroupFunction,
@@ -47,7 +48,6 @@ from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
 from sparkdl.tasks.time_columns import FORMATS, detect_time_format, find_placeholder
 from sparkdl.train import Metric
 from sparkdl.train.config import Training
-from sparkdl.versions import create_dataframe
 
 log = logging.getLogger(__name__)
 

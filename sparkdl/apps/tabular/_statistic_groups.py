@@ -17,7 +17,7 @@ from functools import partial
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.training.label_sums import choose_tree_depth, read_terms
 from sparkdl.api.training.sample import read_weighted_rows
 from sparkdl.backends.base import Backend, BroadcastRef, Shards

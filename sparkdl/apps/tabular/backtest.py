@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._stopping import get_stop_request
-from sparkdl._typing import Array
+from sparkdl._base.stopping import get_stop_request
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import sample

@@ -8,6 +8,8 @@ from dataclasses import dataclass, fields, replace
 from numbers import Integral
 from typing import Any
 
+from sparkdl._base.limits import MAX_BAGS
+from sparkdl._base.sources import CHECKPOINT, Decision, SettingSource
 from sparkdl.api.training.presets import SAVED_BAGS
 from sparkdl.api.training.recipes.base import Choice, Origin
 from sparkdl.apps.tabular.bags import Bagging
@@ -17,8 +19,6 @@ from sparkdl.data import DataInfo
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
-from sparkdl.defaults.sources import CHECKPOINT, Decision, SettingSource
-from sparkdl.limits import MAX_BAGS
 from sparkdl.optim import AdamW, Muon
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec

@@ -15,7 +15,7 @@ from itertools import compress, product
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.training.finishing import FinishedLoop
 from sparkdl.api.training.sample import space_evenly
 from sparkdl.apps.tabular.folds import Rows

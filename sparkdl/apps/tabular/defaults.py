@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from sparkdl._base.omissions import apply_default, apply_defaults, suggest_defaults
+from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
@@ -15,8 +17,6 @@ from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
 from sparkdl.defaults.large_batch import MANY_ROWS, MIN_LAST_BATCH, BatchRule, scale_bag_rates
-from sparkdl.defaults.omissions import apply_default, apply_defaults, suggest_defaults
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Loss, MemberMean, Model, SoftmaxCrossEntropy
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp

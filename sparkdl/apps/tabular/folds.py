@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, take_rows

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.config.settings import describe_hyperparameter_changes
 from sparkdl.storage.tensors import from_safetensors, read_metadata, to_safetensors
 from sparkdl.train.checkpoint.writer import CheckpointManager

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.training.finishing import FinishedLoop
 from sparkdl.api.training.in_memory import Stop, initialize_network, train_in_memory
 from sparkdl.api.training.sample import space_evenly

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.api.training.presets import SAVED_SIZES, Preset, map_layer_types_to_config_keys
 from sparkdl.apps.tabular import defaults as tabular_defaults
 from sparkdl.config.settings import Settings

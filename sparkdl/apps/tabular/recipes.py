@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl._base.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl.api.sources import expand_vector_features_in_spec
 from sparkdl.api.training.presets import SAVED_BAGS
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
@@ -18,7 +19,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BatchRule
-from sparkdl.defaults.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.layers.encoders import find_encoders

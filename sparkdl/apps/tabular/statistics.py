@@ -12,8 +12,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl import limits
-from sparkdl._typing import Array
+from sparkdl._base import limits
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.api.training.label_sums import Baseline, sum_labels
 from sparkdl.api.training.sample import read_weighted_rows
 from sparkdl.api.training.target_statistics import MAX_KEYS, get_value_counts
@@ -30,7 +31,6 @@ from sparkdl.data.tabular.target_statistics import Targets, TargetStatistics
 from sparkdl.data.tabular.time_keys import TimeKey, list_time_keys
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.defaults.columns import is_large_table
-from sparkdl.inputs import Inputs
 
 MANY_VALUES = 100
 MAX_VALUE_BYTES = 64  # mean length of a column's strings

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import BAG_ENTRY
+from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.tagging.sentences import join_word_rows
 from sparkdl.data import DataInfo
 from sparkdl.data.conventions.tagged_words import read_words
@@ -21,7 +22,6 @@ from sparkdl.data.spec import TAGGING as NAME
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import BAG_ENTRY
 from sparkdl.nn import Layer, Loss, Model, PerStep
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.nn.zoo.sequence import keep_steps

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -19,8 +21,6 @@ from sparkdl.defaults.large_batch import (
     grow_rate,
     scale_bag_rates,
 )
-from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Model
 from sparkdl.optim import Adam, Cosine, Optimizer
 from sparkdl.optim.rule import Rule

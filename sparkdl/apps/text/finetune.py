@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from sparkdl._counting import RowCounter, show_count
-from sparkdl._text import format_names
-from sparkdl._typing import Array, Shape
+from sparkdl._base.counting import RowCounter, show_count
+from sparkdl._base.text import format_names
+from sparkdl._base.typing import Array, Shape
 from sparkdl.apps.text.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader

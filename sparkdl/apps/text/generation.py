@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl import nn
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data import Chat, DataInfo
 from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME

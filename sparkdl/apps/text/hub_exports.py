@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inference.embeddings import get_encoder
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.apps.text.generation import get_chat_kind

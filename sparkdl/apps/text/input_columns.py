@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl._text import format_names
+from sparkdl._base.text import format_names
 from sparkdl.api.autoconfig.features import FIRST_TEXT
 from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_one_text, is_pair

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.inputs import InputRecipe
 from sparkdl.apps.tabular.recipes import DefaultRecipe
@@ -23,7 +24,6 @@ from sparkdl.data.text.encoders import (
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import BatchRule
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule

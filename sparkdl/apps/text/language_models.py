@@ -14,7 +14,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.sources import Decision, SettingSource
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher
@@ -34,8 +36,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.errors import DataError
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
 from sparkdl.nn.transforms.transfer import refreeze

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.sources import SettingSource
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recipes.base import Origin, Recipe
@@ -26,8 +28,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.holdout import fill_validation
-from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import FitSpec

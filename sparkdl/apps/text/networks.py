@@ -7,11 +7,11 @@ from dataclasses import replace
 from itertools import groupby
 
 from sparkdl import nn
-from sparkdl._typing import Shape
+from sparkdl._base.inputs import Input, Inputs
+from sparkdl._base.typing import Shape
 from sparkdl.data import DataInfo, Text
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.layers.tabular import escape_column_name
 from sparkdl.nn.layers.text_readers import TextReader

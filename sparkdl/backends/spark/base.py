@@ -18,8 +18,9 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from pyspark.sql import SparkSession
 
-from sparkdl._security import read_security
-from sparkdl._stopping import get_stop_request
+from sparkdl._base.security import read_security
+from sparkdl._base.spark_settings import read_setting
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.backends.base import ARRIVAL_S, AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
 from sparkdl.backends.spark.allocation import takes_whole_hosts
 from sparkdl.backends.spark.broadcast import SharedValue
@@ -47,7 +48,6 @@ from sparkdl.spark.jobs import EXECUTOR_ADVICE
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.slots import count_requested_slots
 from sparkdl.spark.waits import WaitMonitor
-from sparkdl.spark_settings import read_setting
 from sparkdl.storage.files import Files
 
 log = logging.getLogger(__name__)

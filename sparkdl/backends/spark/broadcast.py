@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 import numpy as np
 from pyspark.sql import SparkSession
 
-from sparkdl._security import read_security
+from sparkdl._base.security import read_security
 from sparkdl.backends.spark.connect.values import broadcast_via_connect
 from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
 from sparkdl.errors import TrainingError

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from sparkdl import errors
-from sparkdl._stopping import get_stop_request
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.errors import SparkdlError, TrainingError

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.backends.spark.serialization import _pickle_with_buffers
 

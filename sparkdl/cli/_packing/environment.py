@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import sparkdl
+from sparkdl._base.credentials import redact_text
 from sparkdl.cli._packing.requirements import DISTRIBUTION, PACKAGE, pin_local_versions
 from sparkdl.compiled.cache import ENVIRONMENT_FOLDER
-from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError
 
 log = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from importlib import metadata
 from pathlib import Path
 
 import sparkdl
-from sparkdl import versions
-from sparkdl._text import format_suggestion
+from sparkdl._base import versions
+from sparkdl._base.text import format_suggestion
 from sparkdl.cli.spark_install import find_spark_home
 from sparkdl.errors import ConfigError
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+from sparkdl._base.credentials import redact_text
 from sparkdl.cli._submit import read_pod
 from sparkdl.cli._submit.driver import OUTCOME, Write, parse_outcome
 from sparkdl.cli.spark_install import find_spark_submit
-from sparkdl.credentials import redact_text
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import sparkdl
-from sparkdl._text import mark_macro
+from sparkdl._base.text import mark_macro
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model

@@ -17,7 +17,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from sparkdl._stopping import handle_signal
+from sparkdl._base.stopping import handle_signal
+from sparkdl._base.versions import list_spark_requirements
 from sparkdl.cli._output_files import check_output_file
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.cli._packing.requirements import MATCHED, choose_spark_version, list_requirements, pin_local_versions
@@ -27,7 +28,6 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.access import read_local_access, set_local_access
 from sparkdl.storage.files import LocalFiles, replace_file
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.versions import list_spark_requirements
 
 SUFFIXES = (".tar.gz", ".tgz")  # Spark and YARN choose how to unpack an archive by its name
 

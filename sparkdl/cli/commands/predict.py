@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 import sparkdl
+from sparkdl._base.credentials import redact
 from sparkdl.api.inference.embeddings import create_extractor
 from sparkdl.api.inference.named_outputs import name_label_columns
 from sparkdl.api.inference.scoring import Scorer
@@ -44,7 +45,6 @@ from sparkdl.cli.command import (
     parse_columns,
     start_session,
 )
-from sparkdl.credentials import redact
 from sparkdl.data import DataFiles
 from sparkdl.data.io.copies import CopyTarget, map_copied_columns
 from sparkdl.data.io.options import merge_options

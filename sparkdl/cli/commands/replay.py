@@ -9,7 +9,7 @@ import argparse
 import posixpath
 from collections.abc import Sequence
 
-from sparkdl._plotting import create_subplots
+from sparkdl._base.plotting import create_subplots
 from sparkdl.cli._output_files import check_output_file, list_inputs
 from sparkdl.cli.command import (
     add_config_options,

@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
+from sparkdl._base.credentials import redact_text
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.cli._output_files import check_output_file, list_inputs
 from sparkdl.cli.command import (
@@ -23,7 +24,6 @@ from sparkdl.cli.command import (
     start_session,
 )
 from sparkdl.config import Config, load
-from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError, IncompleteError
 from sparkdl.lake import Registry, RetrainResult, retrain, retrain_range
 from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records

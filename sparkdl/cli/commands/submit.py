@@ -23,9 +23,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from sparkdl._security import parse_security
-from sparkdl._stopping import handle_signal
-from sparkdl._text import format_suggestion
+from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.security import parse_security
+from sparkdl._base.stopping import handle_signal
+from sparkdl._base.text import format_suggestion
 from sparkdl.cli._encoders import stage_encoders
 from sparkdl.cli._submit import driver
 from sparkdl.cli._submit.outcome import ClusterLog, build_logging_env_vars
@@ -34,7 +35,6 @@ from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, 
 from sparkdl.cli.spark_install import check_spark_submit, find_spark_submit, read_spark_defaults
 from sparkdl.config import load
 from sparkdl.config.load import find_relative_paths
-from sparkdl.credentials import redact, redact_text
 from sparkdl.data.tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 

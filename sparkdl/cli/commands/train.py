@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
-from sparkdl._text import match_name
+from sparkdl._base.text import match_name
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.inference import infer_config
 from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import check_fields
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_fields
 
 Route = Literal["dense", "reduce", "gather", "two_phase"]
 SumRanks = Callable[[Array], None]

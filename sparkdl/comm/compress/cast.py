@@ -9,12 +9,12 @@ from typing import ClassVar
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import COUNT
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress.base import Compressor, OptionalFeedbackCompressor, Route
 from sparkdl.comm.compress.memory import CompressorState, NoErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
 from sparkdl.compiled.precision import round_to_bfloat16
-from sparkdl.fields import COUNT
 
 LEVELS = 255
 BFLOAT16_MAX = float(np.array(0x7F7F0000, np.uint32).view(np.float32))

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.collectives import allgather, allgatherv, allreduce
 from sparkdl.comm.compress.base import Compressor, SummableCompressor, SumRanks, is_finite, is_nonfinite_marker

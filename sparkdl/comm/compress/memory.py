@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 CompressorState = dict[str, Array]
 

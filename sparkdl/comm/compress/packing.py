@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 
 def concat_bytes(*parts: Array) -> Array:

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import COUNT
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress.base import SummableCompressor, SumRanks, is_finite, nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, split_leading_values
-from sparkdl.fields import COUNT
 
 DEPENDENCE_TOLERANCE = 100  # a row that shrinks to this many machine epsilons is linearly dependent
 

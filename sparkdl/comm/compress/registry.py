@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl.comm.compress.base import Compressor
-from sparkdl.lazy import LazyRegistry
 
 COMPRESSORS = LazyRegistry[type[Compressor]](
     {

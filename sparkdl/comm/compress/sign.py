@@ -8,11 +8,11 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import COUNT
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress.base import Compressor, Route
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
-from sparkdl.fields import COUNT
 
 
 @dataclass(frozen=True)

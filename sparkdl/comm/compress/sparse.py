@@ -9,7 +9,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import FRACTION, NATURAL, POSITIVE, UNIT, Interval
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress.base import (
     Compressor,
     OptionalFeedbackCompressor,
@@ -21,7 +22,6 @@ from sparkdl.comm.compress.base import (
 )
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, MomentumResidual
 from sparkdl.comm.compress.packing import concat_bytes, split_leading_values
-from sparkdl.fields import FRACTION, NATURAL, POSITIVE, UNIT, Interval
 
 RATIO = {"within": Interval(0, 1, "(]")}
 INDEX = np.uint32

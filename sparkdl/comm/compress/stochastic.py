@@ -9,11 +9,11 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.fields import COUNT, NON_NEGATIVE, Interval
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress import packing
 from sparkdl.comm.compress.base import Compressor, Route
 from sparkdl.comm.compress.memory import CompressorState, NoErrorFeedback
-from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from sparkdl._typing import Segment
+from sparkdl._base.typing import Segment
 from sparkdl.comm.compress.base import Compressor, Route
 from sparkdl.core.ring_allreduce import chunk_bounds
 

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 
-from sparkdl.fields import check_fields
+from sparkdl._base.fields import check_fields
 
 
 class Neighbours(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress.cast import pack_bfloat16, unpack_bfloat16
 from sparkdl.comm.transport.base import Transport
 from sparkdl.core import gossip

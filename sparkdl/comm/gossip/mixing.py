@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array, Segment
+from sparkdl._base.typing import Array, Segment
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.exchange import CompressionTraffic, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState

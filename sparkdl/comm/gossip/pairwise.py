@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from sparkdl._base.fields import NATURAL, check_fields
 from sparkdl.comm.transport.base import Transport
 from sparkdl.core.gossip import Peers, compute_mixing_weight
-from sparkdl.fields import NATURAL, check_fields
 
 DONE, REQUEST = 0, 1
 

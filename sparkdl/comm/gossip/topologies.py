@@ -9,8 +9,8 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
+from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl.comm.gossip.base import Neighbours, Topology, build_directed_neighbours, build_undirected_neighbours
-from sparkdl.fields import COUNT, NATURAL
 
 
 @dataclass(frozen=True)

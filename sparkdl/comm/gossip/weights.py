@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.core.gossip import find_peers
 from sparkdl.errors import InvalidValueError

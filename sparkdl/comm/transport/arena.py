@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport._futex import sleep_while_equal, wake_all
 from sparkdl.comm.transport.channel import UnexpectedMessage

@@ -10,7 +10,7 @@ from typing import Protocol
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport.arena import SharedMemoryArena
 from sparkdl.comm.transport.errors import Op
 

@@ -6,7 +6,7 @@ import select
 from abc import ABC, abstractmethod
 from typing import Protocol
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport.errors import Op
 from sparkdl.comm.transport.frames import FrameError, Header
 from sparkdl.errors import SparkdlError

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import SparkdlError
 
 Op = Literal["sum", "max"]

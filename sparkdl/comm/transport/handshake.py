@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from sparkdl._base.resources import is_out_of_descriptors
 from sparkdl.comm.transport.auth import AUTHENTICATED, ConnectionId, Frames, HandshakeRejected
 from sparkdl.comm.transport.stream import Stream, Tls, wrap_socket
 from sparkdl.comm.transport.wake_event import WakeEvent
-from sparkdl.resources import is_out_of_descriptors
 
 log = logging.getLogger(__name__)
 

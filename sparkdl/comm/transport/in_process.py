@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport import errors
 from sparkdl.comm.transport.base import SendHandle, Transport, reduce_into
 from sparkdl.comm.transport.frames import Header, check_buffer, describe_operation

@@ -20,8 +20,8 @@ from pathlib import Path
 
 import numpy as np
 
-from sparkdl._security import get_security
-from sparkdl._typing import Array
+from sparkdl._base.security import get_security
+from sparkdl._base.typing import Array
 from sparkdl.comm.executor import compile_schedule, execute_schedule
 from sparkdl.comm.schedules import CollectiveSchedule
 from sparkdl.comm.schedules.base import _RankSubsetSchedule

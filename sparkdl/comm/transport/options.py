@@ -6,8 +6,8 @@ import ipaddress
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from sparkdl._base.fields import PATH
 from sparkdl.errors import ConfigError
-from sparkdl.fields import PATH
 
 MAX_STREAMS = 16
 MIN_RING_BYTES = 4096

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport.base import reduce_into
 from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.errors import Op

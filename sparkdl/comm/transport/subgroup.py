@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport.arena import SharedMemoryArena
 from sparkdl.comm.transport.base import SendHandle, Transport
 from sparkdl.comm.transport.errors import Op

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport.base import reduce_into
 from sparkdl.comm.transport.channel import COMPLETED_SEND, Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.errors import Op

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta, timezone
 from functools import lru_cache, partial
 from pathlib import Path
 
-from sparkdl._security import get_security
+from sparkdl._base.security import get_security
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls
 from sparkdl.errors import ConfigError, require_package

@@ -10,7 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_LABEL_BYTES
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text, map_leaf_types
 from sparkdl.data.io.image_columns import read_images
 from sparkdl.data.io.normalize import (
@@ -26,7 +27,6 @@ from sparkdl.data.io.padding import pad_lists
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.storage_fields import StorageField
-from sparkdl.limits import MAX_LABEL_BYTES
 
 TOO_LARGE = "too large for float32"
 

@@ -6,8 +6,8 @@ import codecs
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from sparkdl._base.limits import MAX_RECORD_BYTES
 from sparkdl.errors import DataError
-from sparkdl.limits import MAX_RECORD_BYTES
 
 BLOCK_BYTES = 8 << 20
 BYTE_ORDER_MARKS = {  # UTF-32 first, because its mark starts with the UTF-16 mark

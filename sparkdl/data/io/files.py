@@ -16,8 +16,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from sparkdl._text import format_suggestion
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.limits import explain_memory_error
+from sparkdl._base.text import format_suggestion
 from sparkdl.data.conventions.tag_names import add_tag_names
 from sparkdl.data.conventions.word_rows import list_sentence_names
 from sparkdl.data.info import DataInfo
@@ -58,7 +59,6 @@ from sparkdl.data.tables.options import check_unknown_options
 from sparkdl.data.tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.errors import ConfigError, DataError, reraise_as
-from sparkdl.limits import explain_memory_error
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
 from sparkdl.storage.location import EMPTY_MARKER, Location, find_nested_table

@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._images import Size
-from sparkdl._typing import Array
+from sparkdl._base.images import Size
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.normalize import null_mask
 from sparkdl.data.shards.hashing import hash_rows

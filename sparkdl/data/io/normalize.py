@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
 from sparkdl.data.io.periods import convert_periods
 from sparkdl.data.io.values import DECIMAL_COMMA, ISO, MISSING_MARKERS, PLACEHOLDERS, normalize_number_or_date_strings

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.data.io.values import date_pattern_to_regex
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.errors import ConfigError, DataError

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.data.io.arrow import map_leaf_types
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 

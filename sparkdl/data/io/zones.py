@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 
 JAVA_ZONES = {

@@ -10,8 +10,8 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._images import Size
-from sparkdl._typing import Array, Shape
+from sparkdl._base.images import Size
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data.io.sentences import TagRequest
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import DataSpec

@@ -8,7 +8,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import (
     get_logical_type,
     is_list,
@@ -30,7 +31,6 @@ from sparkdl.data.storage_fields import (
 )
 from sparkdl.data.tabular.kinds.base import Role
 from sparkdl.data.text_labels import parse_numeric_labels
-from sparkdl.inputs import LABEL_PADDING
 
 
 class Numbers(LabelKind):

@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data.conventions.tag_names import read_tag_names
 from sparkdl.data.conventions.tagged_words import are_entity_tags, read_tagged_words, read_tags
 from sparkdl.data.io.arrow import (
@@ -37,7 +38,6 @@ from sparkdl.data.storage_fields import (
 )
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.errors import DataError
-from sparkdl.inputs import LABEL_PADDING
 
 log = logging.getLogger(__name__)
 

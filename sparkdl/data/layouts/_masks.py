@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from sparkdl._images import open_mask
+from sparkdl._base.images import open_mask
 from sparkdl.data.layouts.contents import get_stem
 from sparkdl.data.layouts.words import NOT_A_CLASS, SPLIT_WORD, is_jpeg, list_mask_names, remove_roles
 

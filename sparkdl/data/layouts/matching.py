@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.data.layouts._masks import find_masks
 from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, TEXTS, get_stem
 from sparkdl.data.layouts.named_files import TABLE_NAME, find_named_files

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pyarrow as pa
 from pyarrow import fs
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.data.layouts.contents import get_stem
 from sparkdl.data.layouts.words import find_split, names_images, names_masks
 from sparkdl.data.vision.values import IMAGE_NAME

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.shards._windows import ColumnExtent
 from sparkdl.storage.encryption import DecryptingReader
 

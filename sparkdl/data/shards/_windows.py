@@ -10,7 +10,7 @@ from typing import Any, cast
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 MAGIC_BYTES = 8  # precede the stream of messages in an Arrow file
 PREFETCH_BYTES = 128 << 10  # the kernel may ignore the rest of a longer request

@@ -11,7 +11,7 @@ import heapq
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 
 def divide_by_tokens(tokens: Array, workers: int) -> Array:

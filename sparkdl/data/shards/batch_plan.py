@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.errors import ConfigError, DataError
 

@@ -12,7 +12,7 @@ from hashlib import blake2b
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.io.normalize import to_numpy_vector
 
 KEY_BITS = 40  # leading bits taken from the key; the rest distinguish rows with the same key

@@ -13,7 +13,7 @@ from itertools import chain
 
 import pyarrow as pa
 
-from sparkdl._security import get_security
+from sparkdl._base.security import get_security
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap

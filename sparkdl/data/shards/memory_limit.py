@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from sparkdl._base.resources import measure_process_headroom
+from sparkdl._base.spark_settings import read_setting
 from sparkdl.errors import TrainingError
-from sparkdl.resources import measure_process_headroom
-from sparkdl.spark_settings import read_setting
 
 SETTING = "spark.executor.pyspark.memory"
 WORKER_VARIABLE = "PYSPARK_EXECUTOR_MEMORY_MB"  # Spark sets it in the workers that it limits

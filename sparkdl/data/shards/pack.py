@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._images import Size
-from sparkdl._typing import Array
+from sparkdl._base.images import Size
+from sparkdl._base.typing import Array
 from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
 from sparkdl.data.io.image_columns import read_images
 from sparkdl.data.io.normalize import null_mask

@@ -7,7 +7,7 @@ from functools import cached_property
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.errors import InvalidValueError
 

@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 
 class RecordLayout:

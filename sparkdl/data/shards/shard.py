@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.resources import is_out_of_descriptors
+from sparkdl._base.typing import Array
 from sparkdl.data.shards._encrypted import EncryptedColumn
 from sparkdl.data.shards._windows import ColumnExtent, WindowedColumn, WindowReader
 from sparkdl.data.shards.memory_limit import is_out_of_memory, limit_cache_bytes
 from sparkdl.data.shards.records import RecordLayout, parse_record_layout
 from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.errors import SparkdlError
-from sparkdl.resources import is_out_of_descriptors
 from sparkdl.storage.encryption import DecryptingReader
 
 Decode = Callable[[PayloadDecoder, Array, Array], tuple[Array, Array]]  # of stored features and labels

@@ -8,7 +8,7 @@ import math
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 NARROW_DTYPES = ("uint8", "int16", "int32")  # candidate dtypes for integer features, smallest first
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl._counting import RowCounter
-from sparkdl._stopping import StopRequest
+from sparkdl._base.counting import RowCounter
+from sparkdl._base.stopping import StopRequest
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest

@@ -13,8 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._counting import RowCounter
-from sparkdl._stopping import StopRequest, use_stop_request
+from sparkdl._base.counting import RowCounter
+from sparkdl._base.resources import available_cpus, is_cluster_driver, list_local_dirs
+from sparkdl._base.stopping import StopRequest, use_stop_request
 from sparkdl.data.conventions.word_rows import list_sentence_names
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.arrow import is_list
@@ -32,7 +33,6 @@ from sparkdl.data.source.base import Broadcast, Source, Tally
 from sparkdl.data.source.frames import is_instance
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.resources import available_cpus, is_cluster_driver, list_local_dirs
 
 
 class LocalSource(Source):

@@ -14,8 +14,9 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._counting import RowCounter
-from sparkdl._stopping import StopRequest
+from sparkdl._base.counting import RowCounter
+from sparkdl._base.stopping import StopRequest
+from sparkdl._base.versions import to_arrow, to_arrow_schema
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.sentences import TagRequest
@@ -39,7 +40,6 @@ from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs
-from sparkdl.versions import to_arrow, to_arrow_schema
 
 HEAD_BYTES = 16
 # For each type that `take` can collect without loss, the SQL of a value from which PyArrow restores it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 
-from sparkdl.resources import list_local_dirs
+from sparkdl._base.resources import list_local_dirs
 
 
 def list_scratch_folders(folder: str) -> list[str]:

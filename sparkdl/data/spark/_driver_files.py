@@ -9,7 +9,8 @@ from collections.abc import Sequence
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.versions import create_dataframe
 from sparkdl.data.io import files as io_files
 from sparkdl.data.io.arrow import to_spark_compatible_type
 from sparkdl.data.io.options import EXTENSIONS, detect_format
@@ -18,7 +19,6 @@ from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import DataError
 from sparkdl.storage.files import LocalFiles, to_local_path
 from sparkdl.storage.filesystems import is_remote
-from sparkdl.versions import create_dataframe
 
 MAX_DRIVER_BYTES = 256 << 20  # the JVM holds a copy, and has 1 GiB by default
 REMEDY = "Unpack or convert the data to Parquet or CSV"

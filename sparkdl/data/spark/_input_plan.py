@@ -20,7 +20,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.data.spark.columns import quote_name
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import ConnectJobTracker, SparkJobTracker, is_connect_session

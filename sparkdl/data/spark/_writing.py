@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
-from sparkdl._counting import COUNTER
+from sparkdl._base.counting import COUNTER
 from sparkdl.compiled.background import compile_in_background
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard

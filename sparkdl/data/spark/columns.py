@@ -18,11 +18,11 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import BooleanType, DataType, NumericType, StructField, StructType
 
-from sparkdl._typing import Array
+from sparkdl._base.spark_settings import read_setting
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import to_arrow_schema
 from sparkdl.data.names import resolve_names
 from sparkdl.errors import DataError
-from sparkdl.spark_settings import read_setting
-from sparkdl.versions import to_arrow_schema
 
 EPOCH = "TIMESTAMP_NTZ'1970-01-01 00:00:00'"
 Groups = tuple[tuple[int, ...], ...]  # for each bundle, the indices of its original columns

@@ -25,7 +25,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.versions import from_arrow_schema, to_arrow_schema
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, build_loss_error
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
@@ -76,7 +77,6 @@ from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.waits import watch_jobs
-from sparkdl.versions import from_arrow_schema, to_arrow_schema
 
 __all__ = ["read_files"]
 

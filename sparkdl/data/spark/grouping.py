@@ -9,13 +9,13 @@ from functools import partial
 from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
+from sparkdl._base.spark_settings import read_setting
+from sparkdl._base.versions import to_arrow
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.parallelism import read_default_parallelism
 from sparkdl.data.text.detection import SAMPLE_ROWS
-from sparkdl.spark_settings import read_setting
-from sparkdl.versions import to_arrow
 
 SPLIT_WORK = ROW_GROUP_BYTES // TASK_FILE_BYTES  # in one of the splits in which Spark reads large files
 

@@ -15,7 +15,8 @@ from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.versions import create_dataframe
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import image_files
 from sparkdl.data.io.decoding import decode_document
@@ -37,7 +38,6 @@ from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import Location
-from sparkdl.versions import create_dataframe
 
 log = get_reader_logger(__name__)
 

@@ -12,11 +12,11 @@ from urllib.parse import unquote
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
+from sparkdl._base.spark_settings import read_setting
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.data.tables.opening import is_table_name, open_storage_from_options
 from sparkdl.errors import ConfigError
 from sparkdl.spark.jobs import is_connect_session
-from sparkdl.spark_settings import read_setting
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import Location

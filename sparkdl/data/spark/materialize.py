@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
-from sparkdl._security import read_security
-from sparkdl._stopping import shield_from_stop
+from sparkdl._base.security import read_security
+from sparkdl._base.stopping import shield_from_stop
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap

@@ -9,13 +9,13 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
+from sparkdl._base.versions import try_cast
 from sparkdl.data.io.normalize import NUMBER
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.io.text_table import CsvJsonReader
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
 from sparkdl.spark.waits import watch_jobs
-from sparkdl.versions import try_cast
 
 INTEGER = r"^[+-]?\d{1,18}$"  # always fits in int64
 LONG_IDENTIFIER = r"^[+-]?\d{19,}$"  # would collide as floats

@@ -16,7 +16,8 @@ from functools import partial
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from sparkdl._counting import COUNTER
+from sparkdl._base.counting import COUNTER
+from sparkdl._base.spark_settings import read_setting
 from sparkdl.data.spark._input_plan import ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
 from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_name
 from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition
@@ -27,7 +28,6 @@ from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import count_task_slots, is_connect_session
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.spark.slots import PARALLELISM_KEYS, count_requested_slots, read_task_cpus, uses_dynamic_allocation
-from sparkdl.spark_settings import read_setting
 
 STARTING_SLOTS = 2  # assumed while a cluster has no executor
 PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that it could save

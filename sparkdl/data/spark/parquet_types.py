@@ -22,7 +22,9 @@ from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.spark_settings import read_setting
+from sparkdl._base.versions import from_arrow_type
 from sparkdl.data.io.arrow import get_logical_type, is_list, to_spark_compatible_type
 from sparkdl.data.io.copies import build_loss_error
 from sparkdl.data.io.periods import get_period
@@ -35,9 +37,7 @@ from sparkdl.data.spark.location import escape_glob
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.spark.jobs import is_connect_session
-from sparkdl.spark_settings import read_setting
 from sparkdl.storage.hadoop_files import HadoopFiles
-from sparkdl.versions import from_arrow_type
 
 log = get_reader_logger(__name__)
 

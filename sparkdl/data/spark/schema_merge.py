@@ -11,6 +11,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, DataFrameReader, SparkSession
 from pyspark.sql.types import DataType, DoubleType, IntegerType, StructField, StructType
 
+from sparkdl._base.versions import from_arrow_type, to_arrow_schema
 from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.names import select_sources, unify_spellings
 from sparkdl.data.spark.columns import is_case_sensitive, quote_column
@@ -22,7 +23,6 @@ from sparkdl.data.spark.parquet_types import (
 )
 from sparkdl.errors import DataError
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
-from sparkdl.versions import from_arrow_type, to_arrow_schema
 
 log = logging.getLogger(__name__)
 

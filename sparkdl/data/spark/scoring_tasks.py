@@ -20,7 +20,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.data.row_cost import COPY, RowCost
 from sparkdl.data.spark._input_plan import LISTED_BYTES, NESTED_BYTES, ROW_GROUP_BYTES, InputPlan
 from sparkdl.data.spark._known_plans import classify_query

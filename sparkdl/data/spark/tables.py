@@ -18,7 +18,9 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructField, StructType
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
+from sparkdl._base.spark_settings import change_setting, read_setting
+from sparkdl._base.versions import from_arrow_type, to_arrow_schema
 from sparkdl.data.names import select_sources
 from sparkdl.data.spark._input_plan import name_reader
 from sparkdl.data.spark.location import locate, to_url
@@ -32,8 +34,6 @@ from sparkdl.data.tables.session_settings import add_pyiceberg_settings, resolve
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.spark.session import get_default_parallelism, use_driver_python
-from sparkdl.spark_settings import change_setting, read_setting
-from sparkdl.versions import from_arrow_type, to_arrow_schema
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError, reraise_as
 
 QUANTUM = 2.0**-12  # terms are rounded to multiples of this, which float64 adds exactly

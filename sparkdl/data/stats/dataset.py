@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.limits import MAX_CLASSES
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.label_kinds.base import to_matrix
@@ -36,7 +37,6 @@ from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text_labels import NOT_A_NUMBER
 from sparkdl.data.vision.masks import Swatch, have_conflicts
-from sparkdl.limits import MAX_CLASSES
 
 log = get_reader_logger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.label_kinds.selection import get_label_kind

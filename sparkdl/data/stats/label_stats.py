@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_CLASSES
+from sparkdl._base.typing import Array
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.label_formats import FormatEvidence
 from sparkdl.data.shards.hashing import hash_for_validation_split
-from sparkdl.limits import MAX_CLASSES
 
 # Weights are rounded to MANTISSA_BITS and added as integers, so that their sums do not depend on the order.
 MANTISSA_BITS = 24

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import DataError
 
 DIGIT = 30  # bits of one digit; int64 then holds the sum of 2^33 of them

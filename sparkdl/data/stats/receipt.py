@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.stats.invalid_rows import PARTITION_ROWS
 from sparkdl.errors import TrainingError

@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.data.tables.iceberg_metadata import find_metadata_file, is_metadata_file
 from sparkdl.data.tables.options import Revision
 from sparkdl.data.tables.scans import LakeFile, Scan, TableNotFoundError, TableSource, split_by_size

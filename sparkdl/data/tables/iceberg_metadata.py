@@ -7,7 +7,7 @@ import posixpath
 import re
 from collections.abc import Sequence
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import DataError
 from sparkdl.storage.location import ICEBERG_METADATA
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
-from sparkdl._text import find_closest_choice
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
+from sparkdl._base.text import find_closest_choice
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.errors import ConfigError
 

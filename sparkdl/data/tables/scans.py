@@ -11,10 +11,10 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import pyarrow as pa
 
-from sparkdl.credentials import redact, redact_text
+from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.versions import parse_datetime
 from sparkdl.data.tables import options as table_options
 from sparkdl.errors import ConfigError, DataError, SparkdlError
-from sparkdl.versions import parse_datetime
 
 T = TypeVar("T")
 Scan = Callable[[Sequence[str]], Iterator[pa.RecordBatch]]  # may run on an executor: column names -> rows

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from sparkdl._security import find_classic_session, get_applied_hadoop_settings
+from sparkdl._base.security import find_classic_session, get_applied_hadoop_settings
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.storage.hadoop_settings import HDFS_CLIENT_SETTINGS, WRITE_OPTIONS, read_active_settings
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import inline
 from sparkdl.compiled.kernels import Double1, Double2, kernel_without_fastmath
 

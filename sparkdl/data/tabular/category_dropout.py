@@ -6,7 +6,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.shards.hashing import GOLDEN, mix64

@@ -8,6 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._base.omissions import apply_default
 from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.quantities import is_time_span
 from sparkdl.data.tabular.kinds.base import Kind
@@ -19,7 +20,6 @@ from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.tabular.kinds.times import Time
-from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import ConfigError, DataError, reraise_as
 
 # Kind names in configuration files and saved models.

@@ -10,7 +10,8 @@ from typing import Any, cast
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import get_element_type, is_number
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
@@ -29,7 +30,6 @@ from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Inputs
 
 
 @dataclass(frozen=True, eq=False)

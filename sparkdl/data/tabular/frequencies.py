@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 Frequencies = Sequence[Sequence[float]]  # pairs (number of values, probability of each of them)
 

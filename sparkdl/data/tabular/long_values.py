@@ -8,13 +8,13 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
-from sparkdl import limits
-from sparkdl._typing import Array
+from sparkdl._base import limits
+from sparkdl._base.omissions import apply_default
+from sparkdl._base.typing import Array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.vocabulary import LONG_BYTES
-from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import DataError
 
 MAX_TRACKED = 1 << 19  # values per column; pruning never leaves fewer

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.kinds.base import ColumnStats, EncodedCategories, TableColumn

@@ -20,12 +20,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array
 from sparkdl.data.stats import cell_sums
 from sparkdl.data.stats.cell_index import CellIndex
 from sparkdl.data.tabular.time_keys import TimeKey
 from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN, Vocabulary
-from sparkdl.inputs import Input
 
 INPUT_NAME = "target:statistics"
 KEY_SCALE = 2.0**-40

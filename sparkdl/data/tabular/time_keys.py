@@ -6,7 +6,7 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.stats.cell_sums import FOLDS, INDEX_BITS, MAX_THIRD_INDEX
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.times import DAY, MINUTE, NO_TIME, Time, TimeFeatureEncoder

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import abandon_kernels, are_kernels_enabled, import_kernels
 from sparkdl.compiled.jit import KernelError
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
 from sparkdl.data.io.values import MONTHS
 from sparkdl.data.tabular.columns import build_record_dtype

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, inline, kernel
 
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)

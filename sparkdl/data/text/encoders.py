@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.precision import Precision
 from sparkdl.data.conventions.chats import HISTORY, SYSTEM_NAMES
 from sparkdl.data.info import DataInfo

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.text.values import SIZE
 

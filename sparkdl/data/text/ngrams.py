@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import SparseVectorBatch
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.data.shards.hashing import GOLDEN, mix64
-from sparkdl.inputs import SparseVectorBatch
 
 SHORTEST, LONGEST = 3, 5  # lengths of character n-grams
 WORD_NORM = 0.7  # Euclidean norm of a text's word n-grams; that of its character n-grams is 1

@@ -7,7 +7,7 @@ import re
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.text.ngrams import split_words
 
 # Thai, Lao, Tibetan, Burmese and Khmer have no spaces between words. `split_words` separates the wide scripts.

@@ -14,11 +14,11 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL, UNIT, check_fields
+from sparkdl._base.typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, combine_hashes, mix64
 from sparkdl.data.vision.views import Box, enlarge_bilinear, get_size, sample_nearest
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NATURAL, UNIT, check_fields
 
 PURPOSE = 3  # random stream ID, used in the seed (seed, stream, epoch, row)
 CROP_ATTEMPTS = 10

@@ -9,8 +9,8 @@ from typing import cast
 
 import numpy as np
 
-from sparkdl._images import Size
-from sparkdl._typing import Array, Shape
+from sparkdl._base.images import Size
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data.info import DataInfo
 from sparkdl.data.shards.shard import attach_variable_length_bytes
 from sparkdl.data.tabular.columns import build_record_dtype

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 
 OPENCV = {0: 1, 16: 3, 24: 4}  # channels of each 8-bit OpenCV type, which Spark calls `mode`

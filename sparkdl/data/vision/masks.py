@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._images import import_pillow, open_mask
-from sparkdl._typing import Array
+from sparkdl._base.images import import_pillow, open_mask
+from sparkdl._base.limits import explain_memory_error
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.limits import explain_memory_error
 
 COLOR_BASE = 1_000_000_000
 MAX_COLORS = 256  # of one mask; a photo has more

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._images import Size
-from sparkdl._typing import Array
+from sparkdl._base.images import Size
+from sparkdl._base.typing import Array
 from sparkdl.data.vision.views import Box, ChooseBox, ImageView, Source, get_size, sample_nearest
 
 MAGIC = b"\0PIX"  # with which no image file begins

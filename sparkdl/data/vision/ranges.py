@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from sparkdl._images import PixelRange, read_deep_pixels
-from sparkdl._typing import Array
+from sparkdl._base.images import PixelRange, read_deep_pixels
+from sparkdl._base.limits import explain_memory_error
+from sparkdl._base.typing import Array
 from sparkdl.data.stats.invalid_rows import CLIPPED, UNSCALED, InvalidRowCollector
-from sparkdl.limits import explain_memory_error
 
 log = logging.getLogger(__name__)
 

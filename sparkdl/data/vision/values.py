@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.data.io.arrow import is_binary_type, is_text
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.filesystems import arrow_filesystem

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._images import PixelRange, Size, convert_channels, import_pillow, open_reduced_image
-from sparkdl._typing import Array
-from sparkdl.limits import explain_memory_error
+from sparkdl._base.images import PixelRange, Size, convert_channels, import_pillow, open_reduced_image
+from sparkdl._base.limits import explain_memory_error
+from sparkdl._base.typing import Array
 
 Source = bytes | Array  # the content of an image file, or uint8 pixels (H, W, C)
 BILINEAR = 2  # Pillow's number of the filter

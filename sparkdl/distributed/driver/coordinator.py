@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import Any, NamedTuple
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.descriptors import find_descriptor_error
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, server_handshake

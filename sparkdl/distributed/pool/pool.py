@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from sparkdl._stopping import get_stop_request
-from sparkdl._typing import Array
+from sparkdl._base.stopping import get_stop_request
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, Shards, WorkerStart, get_job_error
 from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsError
 from sparkdl.comm import TransportOptions

@@ -12,8 +12,9 @@ from typing import IO, Any
 
 import numpy as np
 
-from sparkdl._security import inherit_security
-from sparkdl._typing import Array
+from sparkdl._base.resources import list_local_dirs
+from sparkdl._base.security import inherit_security
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.compiled import kernel_status
@@ -24,7 +25,6 @@ from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.distributed.worker.main import DriverAddress, _report_failure
 from sparkdl.errors import TrainingError
-from sparkdl.resources import list_local_dirs
 from sparkdl.train import FitSpec, PartialResult, ShardWorker
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 from sparkdl.train.profiling.usage import ResourceUsage

@@ -10,12 +10,12 @@ from dataclasses import fields
 from itertools import chain
 from typing import Any, NamedTuple, get_type_hints
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import StrEnum
 from sparkdl.compiled import KernelStatus
 from sparkdl.train.profiling.usage import ResourceUsage
 from sparkdl.train.sparse.dirty_rows import CUT
 from sparkdl.train.state import COUNTERS, TrainState
-from sparkdl.versions import StrEnum
 
 
 class MessageKind(StrEnum):

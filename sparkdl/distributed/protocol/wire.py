@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.distributed.protocol.messages import Message, MessageSchema, find_schema_violation
 from sparkdl.errors import InvalidValueError, SparkdlError

@@ -12,7 +12,7 @@ from statistics import median
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport, allreduce
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.nn.layout import ParameterSegment

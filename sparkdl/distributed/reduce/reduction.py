@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm import Transport
 from sparkdl.comm.chooser import AlgorithmChoice, AllReducer, available_algorithms

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport, allgather, reduce_scatter
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.nn.layout import Layout, ParameterSegment

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import MeteredTransport, Transport, TransportOptions, allreduce, broadcast
 from sparkdl.comm.collectives import allgatherv, reduce

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.comm.descriptors import find_descriptor_error
 from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, client_handshake

@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._security import Security, get_security, inherit_security
-from sparkdl._typing import Array, Shape
+from sparkdl._base.security import Security, get_security, inherit_security
+from sparkdl._base.typing import Array, Shape
 from sparkdl.backends.base import BroadcastRef, GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
 from sparkdl.comm.transport.auth import RankCredentials

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.worker.link import DriverConnection
 

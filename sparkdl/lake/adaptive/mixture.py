@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models

@@ -13,15 +13,15 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data.text.encoders import list_finetuned_encoders, list_pretrained_features
 from sparkdl.defaults import networks
 from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.large_batch import BAGS
-from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.inputs import Inputs
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.train.config import Training
 

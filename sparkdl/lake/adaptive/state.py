@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.registry.reader import DAMAGED

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Label
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan

@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.omissions import apply_defaults
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
@@ -25,8 +27,6 @@ from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.defaults.constraints import name_length_setting
-from sparkdl.defaults.omissions import apply_defaults
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.lake.adaptive.mixture import widen
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.adaptive.rehearsal import Rehearsal

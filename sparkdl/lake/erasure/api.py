@@ -14,8 +14,8 @@ from functools import partial
 
 from pyspark.sql import SparkSession
 
+from sparkdl._base.credentials import mask_keys_in_errors
 from sparkdl.config import Config
-from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.api import (
     load_retraining_config,

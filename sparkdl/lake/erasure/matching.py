@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.config import Config
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.lake.erasure.quotes import MAX_DATE_DIGITS, parse_masks

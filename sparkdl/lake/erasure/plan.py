@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import sparkdl
+from sparkdl._base.credentials import mask_keys_in_errors
 from sparkdl.config import Config
-from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.erasure.quotes import remove_messages
 from sparkdl.lake.erasure.replacement import Replacement, plan_replacement

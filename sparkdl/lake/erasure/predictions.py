@@ -20,9 +20,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
-from sparkdl._typing import Array
+from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.typing import Array
 from sparkdl.config import Config
-from sparkdl.credentials import redact, redact_text
 from sparkdl.data.io.hive_partitions import parse_partitions
 from sparkdl.data.spark.location import find_catalog_table, locate
 from sparkdl.data.spark.tables import describe_table

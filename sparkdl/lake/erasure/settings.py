@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
-from sparkdl._text import format_suggestion
+from sparkdl._base.text import format_suggestion
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.config.choices import allow_model_function_import

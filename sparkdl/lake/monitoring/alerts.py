@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.config import Config
 from sparkdl.lake.formatting import format_number
 from sparkdl.lake.monitoring.inputs import ColumnMeasurement

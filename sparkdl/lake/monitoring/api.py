@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from pyspark.sql import SparkSession
 
+from sparkdl._base.credentials import mask_keys_in_errors, redact
 from sparkdl.api.model import load as load_model
 from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import LakeConfig, MonitorConfig
-from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError, ConflictError, DataError
 from sparkdl.lake.api import parse_partition_argument

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.io.normalize import null_mask, parse_floats, trim_and_mask_missing
 from sparkdl.lake.monitoring.reading import ColumnReader
 from sparkdl.lake.validation.distribution import TOP_CATEGORIES, CategoryCounts, ColumnHistogram, NumericHistogram

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.tasks.label_reader import LabelReader, Targets
 from sparkdl.train import MetricSet
 from sparkdl.train.metrics.regression import RowAveragedMetric

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from sparkdl._text import format_table
+from sparkdl._base.text import format_table
 
 DRIFT_CODE = 4
 METRIC_CODE = 5

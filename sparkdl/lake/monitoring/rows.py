@@ -22,6 +22,7 @@ from pyspark.sql.types import (
     UserDefinedType,
 )
 
+from sparkdl._base.versions import try_cast
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.errors import DataError
@@ -31,7 +32,6 @@ from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import PARTITION, add_partition_values
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.files import FileSource
-from sparkdl.versions import try_cast
 
 SCORED = "__scored"  # the partition of the predictions that a label is for
 DISTANCE = "__distance"

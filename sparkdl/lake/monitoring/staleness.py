@@ -15,10 +15,10 @@ from itertools import accumulate, pairwise
 from statistics import median_high
 from typing import Any
 
+from sparkdl._base.versions import parse_datetime
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.run_records import RunRecord
-from sparkdl.versions import parse_datetime
 
 RECENT = 28  # intervals that define what is usual
 GRACE = 2  # partitions, besides the usual interval

@@ -11,6 +11,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
+from sparkdl._base.versions import try_cast
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, map_copied_columns
 from sparkdl.data.io.hive_partitions import parse_partitions
@@ -26,7 +27,6 @@ from sparkdl.lake.output.folders import WRITE_JOB_ID
 from sparkdl.lake.output.tables import TableOutput
 from sparkdl.lake.sources.spark_conf import limit_listing_tasks
 from sparkdl.storage.location import PART_FILE, Location
-from sparkdl.versions import try_cast
 
 # Type -> the types that hold all its values. A text file gives the narrowest type that fits one day's rows.
 WIDER_TYPES = {"tinyint": ("smallint", "int", "bigint"), "smallint": ("int", "bigint"), "int": ("bigint", "double")}

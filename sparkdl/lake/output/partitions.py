@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 
 from pyspark.sql import DataFrameWriter, SparkSession
 
+from sparkdl._base.credentials import redact_text
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.credentials import redact_text
 from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import numpy as np
 
 import sparkdl
+from sparkdl._base.credentials import redact
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.credentials import redact
 from sparkdl.data.text.encoders import encoders_to_tensors
 from sparkdl.nn.codec import encode
 from sparkdl.ops.int8 import Int8Matrix

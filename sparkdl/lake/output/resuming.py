@@ -25,7 +25,7 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl._counting import RowCounter, show_count
+from sparkdl._base.counting import RowCounter, show_count
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import VECTOR
 from sparkdl.backends.spark.errors import translate_spark_errors

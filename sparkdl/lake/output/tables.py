@@ -16,9 +16,9 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from sparkdl._base.credentials import redact
 from sparkdl.api.filesystem import get_active_session
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.credentials import redact
 from sparkdl.data.spark import tables as spark_tables
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files

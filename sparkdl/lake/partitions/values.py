@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from datetime import date, datetime
 
+from sparkdl._base.versions import parse_datetime
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
-from sparkdl.versions import parse_datetime
 
 DATE = re.compile(r"(\d{4})-(\d{1,2})-(\d{1,2})|(\d{4})(\d\d)(\d\d)")
 INTEGER = re.compile(r"[+-]?\d+")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.baseline import find_constant_outputs
 

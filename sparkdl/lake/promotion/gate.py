@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._text import mark_macro
-from sparkdl._typing import Array
+from sparkdl._base.text import mark_macro
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
 from sparkdl.api.model import TrainedModel

@@ -9,7 +9,7 @@ from typing import Any, cast
 import numpy as np
 from pyspark.sql import functions as F
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection.paired_sums import BUCKETS, GroupedMetricSums
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.spark.columns import quote_column

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums, MultiModelEvaluator
 from sparkdl.api.model import TrainedModel
 from sparkdl.errors import ConfigError

@@ -11,8 +11,8 @@ import posixpath
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
+from sparkdl._base.credentials import is_masked, redact_text
 from sparkdl.api.model import load
-from sparkdl.credentials import is_masked, redact_text
 from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.lake.registry.version import Version

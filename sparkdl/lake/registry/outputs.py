@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import posixpath
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import list_folder

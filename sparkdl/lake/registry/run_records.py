@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
-from sparkdl.credentials import redact_text
+from sparkdl._base.credentials import redact_text
 from sparkdl.lake.partitions.window import NO_NEW_DATA
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder

@@ -15,8 +15,8 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any
 
+from sparkdl._base.credentials import redact, redact_text
 from sparkdl.api.filesystem import resolve_filesystem
-from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry._withdrawal import reinstate_version, withdraw_later_versions
 from sparkdl.lake.registry.reader import FORMAT_VERSION, VERSION, RegistryReader

@@ -12,9 +12,9 @@ from dataclasses import replace
 
 from pyspark.sql import SparkSession
 
+from sparkdl._base.credentials import mask_keys_in_errors
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import RegistryConfig
-from sparkdl.credentials import mask_keys_in_errors
 from sparkdl.errors import ConflictError, DataError
 from sparkdl.lake.api import list_partition_range, retrain, use_registered_base
 from sparkdl.lake.registry.store import Registry

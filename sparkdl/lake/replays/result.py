@@ -8,8 +8,8 @@ import statistics
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._plotting import create_subplots, escape_label
-from sparkdl._text import format_table
+from sparkdl._base.plotting import create_subplots, escape_label
+from sparkdl._base.text import format_table
 from sparkdl.storage.figures import save_figure
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from sparkdl._plotting import create_subplots, escape_label
+from sparkdl._base.plotting import create_subplots, escape_label
 from sparkdl.dashboard.axis import Axis
 from sparkdl.lake.report.rendering import render_template
 from sparkdl.lake.validation.distribution import HistogramComparison

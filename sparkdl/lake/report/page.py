@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
-from sparkdl.credentials import redact
+from sparkdl._base.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake.formatting import format_number
 from sparkdl.lake.monitoring.store import read_monitoring_results

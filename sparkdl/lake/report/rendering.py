@@ -9,8 +9,8 @@ from typing import Any
 
 import jinja2
 
+from sparkdl._base.versions import parse_datetime
 from sparkdl.lake.formatting import format_number
-from sparkdl.versions import parse_datetime
 
 
 def render_template(template: str, /, **context: Any) -> str:

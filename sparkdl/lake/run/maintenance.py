@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from sparkdl._base.credentials import redact_text
 from sparkdl.config.retraining import RegistryConfig
-from sparkdl.credentials import redact_text
 from sparkdl.errors import IncompleteError
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import prune_run_records

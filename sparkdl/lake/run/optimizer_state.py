@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import Layout
 from sparkdl.nn.layout import view_segment
 from sparkdl.storage.files import Files

@@ -15,10 +15,10 @@ import numpy as np
 import pyspark
 
 import sparkdl
-from sparkdl._stopping import get_stop_request
+from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config, to_dict
-from sparkdl.credentials import redact, redact_text
 from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import Cancelled, ConfigError, ConflictError, DataError, ModelFormatError, TrainingError
 from sparkdl.lake.adaptive.retention import extend_retention

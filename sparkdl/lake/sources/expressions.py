@@ -8,10 +8,10 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
+from sparkdl._base.versions import is_variant, try_cast
 from sparkdl.config.retraining import PartitionType
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.values import normalize_partition_value
-from sparkdl.versions import is_variant, try_cast
 
 SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "string": "string"}
 

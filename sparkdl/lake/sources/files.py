@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
+from sparkdl._base.versions import from_arrow_type
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo
 from sparkdl.data.io.copies import CopyTarget
@@ -35,7 +36,6 @@ from sparkdl.lake.sources.spark_conf import limit_listing_tasks
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.hadoop_files import HadoopFiles
-from sparkdl.versions import from_arrow_type
 
 # Clusters may skip unreadable files by default, which would silently drop rows that the manifest lists.
 STRICT = {"ignoreCorruptFiles": False, "ignoreMissingFiles": False}

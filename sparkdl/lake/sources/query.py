@@ -13,9 +13,10 @@ from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from sparkdl._base.credentials import redact
+from sparkdl._base.spark_settings import read_setting
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.credentials import redact
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.snapshots import cache_rows
@@ -27,7 +28,6 @@ from sparkdl.lake.sources.base import LakeSource, guard_reads
 from sparkdl.lake.sources.listing import MISSING_FILE
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
-from sparkdl.spark_settings import read_setting
 from sparkdl.storage.pinning import build_conflict
 
 FIRST = {"date": "0001-01-01", "timestamp": "0001-01-01 00:00:00", "int": str(1 - 2**63), "string": ""}

@@ -11,8 +11,8 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType, TimestampNTZType, TimestampType
 
+from sparkdl._base.credentials import redact
 from sparkdl.config.retraining import LakeConfig, PartitionType
-from sparkdl.credentials import redact
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.tables import scan_files, to_spark_schema
 from sparkdl.data.tables.scans import LakeFile, Scannable, reraise_as_data_error, sum_file_row_counts

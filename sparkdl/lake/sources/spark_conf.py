@@ -6,8 +6,8 @@ from contextlib import AbstractContextManager
 
 from pyspark.sql import SparkSession
 
+from sparkdl._base.spark_settings import override_setting
 from sparkdl.spark.session import get_default_parallelism
-from sparkdl.spark_settings import override_setting
 
 
 def limit_listing_tasks(spark: SparkSession) -> AbstractContextManager[bool]:

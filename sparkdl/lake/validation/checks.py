@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any, NamedTuple
 
-from sparkdl._text import format_table
+from sparkdl._base.text import format_table
 from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
 from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.lake.report.charts import draw_drift_histograms

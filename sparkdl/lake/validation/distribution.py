@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.spec import MIN_STORED_ROWS
 from sparkdl.lake.formatting import format_number
 

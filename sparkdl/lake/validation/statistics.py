@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl._base.versions import try_cast
 from sparkdl.data import Image, Number, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.source.queries import detect_sparse_vectors
@@ -37,7 +38,6 @@ from sparkdl.lake.validation.summaries import Content, name_categorical_summarie
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.upgrade import check_format_version
-from sparkdl.versions import try_cast
 
 FORMAT_VERSION = 1
 MAX_DUPLICATES = 0.01  # share of the rows up to which a sample by row hash is uniform enough

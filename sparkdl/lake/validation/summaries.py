@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._images import open_reduced_image
-from sparkdl._typing import Array
+from sparkdl._base.images import open_reduced_image
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value

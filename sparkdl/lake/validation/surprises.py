@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn._autodiff.passes import is_buffer, iter_parameters, map_parameters
 from sparkdl.nn._autodiff.tape import make_read_only
 from sparkdl.nn._autodiff.traced import Traced, invert_permutation, record_jointly, stop_gradient

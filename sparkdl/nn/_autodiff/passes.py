@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn._autodiff import elementwise, rearranging, reducing  # noqa: F401 - they register the rules
 from sparkdl.nn._autodiff.tape import Tape
 from sparkdl.nn._autodiff.traced import Traced

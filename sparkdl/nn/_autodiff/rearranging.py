@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn._autodiff.traced import (
     REMEDY,

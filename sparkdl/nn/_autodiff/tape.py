@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.gradients import LazilyZeroedGradient, add_gradient
 from sparkdl.ops.norm import sum_axes
 

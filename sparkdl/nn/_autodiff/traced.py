@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn._autodiff.tape import CONSTANT, Backward, Node, Tape
 from sparkdl.ops.embedding import embed_grad

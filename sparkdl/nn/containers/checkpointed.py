@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.gradients import Grads

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params
 from sparkdl.nn.layers.activation import GELU, ReLU, SiLU

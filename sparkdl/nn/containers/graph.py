@@ -11,10 +11,10 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_choice
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError, reraise_as
-from sparkdl.fields import check_choice
-from sparkdl.inputs import Input
 from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
 from sparkdl.nn.gradients import Grads, needs_gradient

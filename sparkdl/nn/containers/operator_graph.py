@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import Input, Inputs, concatenate_padded
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input, Inputs, concatenate_padded
 from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.cost import Cost

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_fields
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
-from sparkdl.fields import check_fields
 from sparkdl.nn._memo import memoize
 from sparkdl.nn.containers.fusion import NEW_OUTPUT_LAYERS, fuse_convolutions_with_pooling, fuse_layers
 from sparkdl.nn.containers.trimming import TrimmingChain

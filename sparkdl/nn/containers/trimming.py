@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Params
 

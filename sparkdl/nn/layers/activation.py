@@ -6,9 +6,9 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_not_negative
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_not_negative
 from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params, add_memory_cost

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
 from sparkdl.nn.gradients import Grads, add_product_to_gradient, get_accumulator
 from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, RandomNormal, Zeros

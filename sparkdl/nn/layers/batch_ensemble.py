@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator
 from sparkdl.nn.initializers import MemberUniform, Signs, Zeros

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_choice
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.blas import is_batch_invariant
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_choice
 from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.gradients import (
     Grads,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sparkdl._typing import Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Initializer, Params, ParamSpec
 from sparkdl.nn.layers.base import Layer1D

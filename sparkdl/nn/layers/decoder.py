@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.gradients import Grads, needs_gradient
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec
 from sparkdl.nn.layers.packed_transformer import EMBEDDING_INIT, PackedTransformer

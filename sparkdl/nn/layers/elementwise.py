@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_choice
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_choice
 from sparkdl.nn.initializers import Constant
 from sparkdl.nn.layer import Ctx, Initializer, Layer, Params, ParamSpec
 from sparkdl.nn.layers.base import SameShapeLayer, require_channel_axis

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, needs_gradient
 from sparkdl.nn.initializers import RandomNormal

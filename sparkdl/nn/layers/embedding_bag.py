@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import COUNT, FRACTION, check_fields
+from sparkdl._base.inputs import SparseVectorBatch
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, FRACTION, check_fields
-from sparkdl.inputs import SparseVectorBatch
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
@@ -28,7 +28,7 @@ class EmbeddingBag(Layer):
 
     Shapes: input (N, 1); output (N, dim); parameter E (size, dim).
 
-    Each input element holds one sample's bag: its indices and their weights. See `sparkdl.inputs.SparseVectorBatch`.
+    Each input element holds one sample's bag: its indices and their weights. See `sparkdl._base.inputs.SparseVectorBatch`.
 
     Args:
         size: Number of embeddings.

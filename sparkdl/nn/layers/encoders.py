@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
-from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import (
     Container,

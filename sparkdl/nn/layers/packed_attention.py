@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layers.transformer_options import TransformerOptions
 from sparkdl.ops import attention as ops
 from sparkdl.ops.disentangled import disentangled_attention, disentangled_attention_grad

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import Grads, needs_gradient
 from sparkdl.nn.initializers import LecunUniform, RandomNormal, Zeros

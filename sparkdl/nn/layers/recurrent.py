@@ -14,11 +14,11 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import POSITIVE, check_fields, check_positive
+from sparkdl._base.limits import MAX_BLOCKS, check_limit
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.subnormals import flush_subnormals
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import POSITIVE, check_fields, check_positive
-from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import Grads, add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, Orthogonal, Zeros

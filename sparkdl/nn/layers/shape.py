@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_choice
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_choice
 from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params, add_memory_cost

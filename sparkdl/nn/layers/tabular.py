@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_not_negative, check_positive
+from sparkdl._base.inputs import Input, Inputs
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_not_negative, check_positive
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn._memo import memoize
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator, zero_untouched_gradients

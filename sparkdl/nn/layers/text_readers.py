@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import SparseVectorBatch, concatenate_padded
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import SparseVectorBatch, concatenate_padded
 from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.layer import Ctx, Layer, Params

@@ -10,10 +10,10 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.inputs import Input, Inputs
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import Grads, add_gradient
 from sparkdl.nn.initializers import RandomNormal, Zeros

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.containers import sequential
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from sparkdl._base.fields import check_choice, check_positive
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_choice, check_positive
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import GELU, ReLU, SiLU
 from sparkdl.nn.layers.dropout import Dropout

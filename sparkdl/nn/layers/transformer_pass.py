@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.containers.fusion import _GELUInPlace, _ReLUInPlace
 from sparkdl.nn.gradients import Grads, add_gradient, add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.layer import Ctx, Layer, Params

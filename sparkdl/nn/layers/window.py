@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.ops.pad import compute_padding_indices
 from sparkdl.ops.window import Padding, Pads, Pair, Window, resolve_padding, to_height_width
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.fields import check_above_zero
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
-from sparkdl.fields import check_above_zero
 from sparkdl.nn._autodiff.losses import differentiate_loss
 from sparkdl.nn.layer import check_interface_implemented
 from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_class_weights, validate_class_weights

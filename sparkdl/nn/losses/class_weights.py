@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
-from sparkdl._typing import Label
+from sparkdl._base.typing import Label
 from sparkdl.errors import InvalidValueError
 
 ClassWeights = Sequence[float] | Mapping[Any, float] | Sequence[tuple[Label, float]] | Literal["balanced"]

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
-from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.fields import check_positive
+from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 ABSENT = 0  # the ID of a hard negative that a row does not have

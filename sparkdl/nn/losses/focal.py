@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from sparkdl._typing import Array, Label, Shape
-from sparkdl.fields import check_not_negative
+from sparkdl._base.fields import check_not_negative
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.losses.basic import Loss, SoftmaxCrossEntropy, resolve_sample_weights, valid_label_mask
 from sparkdl.nn.losses.class_weights import ClassWeights, resolve_class_weights, validate_class_weights

@@ -12,8 +12,8 @@ from typing import Any, Literal
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array, Shape
-from sparkdl.fields import check_choice
+from sparkdl._base.fields import check_choice
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights

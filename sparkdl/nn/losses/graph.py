@@ -14,10 +14,10 @@ from typing import Literal, cast
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_fields
+from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_fields
-from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.containers.operator_graph import OperatorGraph

@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.operators.packing import join_outputs

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, SoftmaxCrossEntropy, resolve_sample_weights
 from sparkdl.nn.losses.focal import Focal

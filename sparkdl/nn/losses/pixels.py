@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import Loss, SoftmaxCrossEntropy, check_target_count, resolve_sample_weights
 from sparkdl.nn.losses.graph import GraphLoss

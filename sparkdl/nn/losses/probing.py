@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 
 ROWS = 11  # a rare size for another axis, so that wrong shapes fail to broadcast
 

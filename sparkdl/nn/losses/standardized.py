@@ -9,7 +9,7 @@ from functools import cached_property
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.containers.graph import Graph, flatten_samples

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.fields import check_above_zero
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_above_zero
 from sparkdl.nn.losses.margin import PerSampleLoss
 from sparkdl.ops.softmax import log_softmax, softmax
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.onnx.common import require_onnx_package
 
 FOLDED_PREFIX = "onnx::"  # of the initializers that the TorchScript exporter computed from parameters

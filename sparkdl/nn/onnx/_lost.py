@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.containers.graph import Node
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.embedding import Embedding

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.onnx.operator import OnnxNode
 
 MAX_DEPTH = 32

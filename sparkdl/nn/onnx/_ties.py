@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.containers.graph import Node
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.layer import Layer

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.errors import require_package
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import Arctan, Arctanh, Log, ReLU, Sigmoid, Softplus, Tanh

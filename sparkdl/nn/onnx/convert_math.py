@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge, Node
 from sparkdl.nn.layer import Layer

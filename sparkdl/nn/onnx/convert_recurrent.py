@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.activation import LogSigmoid, SiLU
 from sparkdl.nn.layers.attention import MultiHeadAttention

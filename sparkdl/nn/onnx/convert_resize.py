@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.resize import UpSample2D
 from sparkdl.nn.onnx.common import require_onnx_package, to_shortest_decimal

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input
 from sparkdl.nn.containers.graph import DEFAULT_INPUT
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.source import _load_model_proto

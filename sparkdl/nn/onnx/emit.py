@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSigmoid, LogSoftmax, SiLU, Softmax
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose

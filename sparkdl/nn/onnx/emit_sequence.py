@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, build_sinusoidal_encodings
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D

@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.inputs import Inputs
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
 from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, escape_column_name

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.operator import OnnxNode

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Node
 from sparkdl.nn.containers.sequential import Container, Sequential
 from sparkdl.nn.imported import ImportRecord, attach_import, get_import_record

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.onnx._initializers import ResolvedGraph
 from sparkdl.nn.onnx._origins import Origin, trace_folded_output, track

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.containers.graph import Node
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import GELU, Sigmoid, SiLU

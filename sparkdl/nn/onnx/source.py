@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.onnx._initializers import ResolvedGraph, resolve_initializers

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Layer

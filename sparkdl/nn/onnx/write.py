@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._typing import Array
-from sparkdl.inputs import Inputs
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge

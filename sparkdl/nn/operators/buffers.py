@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.operators.program import Variable
 
 BASE = 1 << 12

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.traced import assign, pass_through, record, stop_gradient
 from sparkdl.nn.operators.registry import register

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.nn._autodiff.layers import Order, apply_layer, reorder_axes, restore_axes
 from sparkdl.nn._autodiff.passes import ParamTree

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.operators.program import Interpreter, Step, iter_references
 from sparkdl.nn.operators.registry import Run

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.containers.fusion import _ActivatedBatchNorm, _GELUInPlace, _ReLUInPlace
 from sparkdl.nn.layer import Ctx, Layer, Params
 from sparkdl.nn.layers.activation import GELU, ReLU, Sigmoid, SiLU

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.layers import apply_transposed
 from sparkdl.nn._autodiff.traced import stop_gradient

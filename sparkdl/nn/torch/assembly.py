@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.operators.buffers import store_buffer

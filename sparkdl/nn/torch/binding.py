@@ -9,7 +9,7 @@ from inspect import Parameter
 from itertools import takewhile
 from typing import Any
 
-from sparkdl._text import format_suggestion
+from sparkdl._base.text import format_suggestion
 from sparkdl.errors import ConfigError
 from sparkdl.nn.operators.program import Argument
 from sparkdl.nn.torch.calling import Arrangement, Call, Slot

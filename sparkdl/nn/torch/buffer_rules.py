@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.containers.operator_graph import NORMALIZATIONS, UPDATE
 from sparkdl.nn.operators.buffers import HIGH, HIGH_DIGITS
 from sparkdl.nn.operators.program import DOUBLE, REFERENCE, Step, Variable, iter_references, remove_unused_steps

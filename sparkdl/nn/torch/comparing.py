@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 TOLERANCE = 2e-3  # of the error's norm, relative to the norm of PyTorch's value
 NARROW_TOLERANCE = 5e-2  # with casts to 16 bits, which PyTorch also applies to gradients

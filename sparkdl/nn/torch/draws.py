@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layers.dropout import BITS
 from sparkdl.nn.torch.calling import list_tensors
 from sparkdl.nn.torch.converter import name_operator

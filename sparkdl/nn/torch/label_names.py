@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from sparkdl._text import format_names
+from sparkdl._base.text import format_names
 
 log = logging.getLogger(__name__)
 

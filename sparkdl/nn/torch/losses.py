@@ -17,10 +17,10 @@ from torch.fx.experimental.symbolic_shapes import ShapeEnv
 from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.inputs import LABEL_PADDING
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.graph import GraphLoss, Link

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.losses.basic import Loss

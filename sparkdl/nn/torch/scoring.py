@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
 from sparkdl.nn.layer import Ctx

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.passes import ParamTree, TracedPass
 from sparkdl.nn.containers.operator_graph import OperatorGraph

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.errors import ConfigError, InvalidValueError

@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.resources import available_cpus
+from sparkdl._base.typing import Array
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.quantize import MIN_DIM, list_dense_weights
 from sparkdl.ops.hadamard import RotatedInt8Matrix
 from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.resources import available_cpus
 
 MAX_THREADS = 8  # each holds several copies of a matrix
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.sequential import Container, iter_layers
 from sparkdl.nn.layer import Layer

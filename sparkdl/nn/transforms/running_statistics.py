@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.nn.containers.operator_graph import OperatorGraph
 from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.layer import Layer

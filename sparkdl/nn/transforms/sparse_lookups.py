@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Container, Sequential, assign_layer_names
 from sparkdl.nn.layer import Ctx, Layer

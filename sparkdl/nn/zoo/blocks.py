@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.initializers import HeNormal, Ones, Zeros
 from sparkdl.nn.layer import Layer

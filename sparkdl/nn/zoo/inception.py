@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense

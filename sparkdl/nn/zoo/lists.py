@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl._typing import Shape
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.limits import MAX_BLOCKS, check_limit
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Inputs
-from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.containers.graph import Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer

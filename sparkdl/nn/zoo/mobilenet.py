@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from sparkdl._typing import Shape
-from sparkdl.fields import check_above_zero
+from sparkdl._base.fields import check_above_zero
+from sparkdl._base.typing import Shape
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.pooling import GlobalAvgPool

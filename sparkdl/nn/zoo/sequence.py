@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal
 
-from sparkdl._typing import Shape
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.limits import MAX_BLOCKS, check_limit
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Inputs
-from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl._typing import Shape
+from sparkdl._base.inputs import Input, Inputs
+from sparkdl._base.limits import MAX_BLOCKS, check_limit
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input, Inputs
-from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.containers.graph import Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import Zeros

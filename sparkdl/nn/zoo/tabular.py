@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from sparkdl._typing import Shape
+from sparkdl._base.fields import check_positive
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.limits import MAX_BAGS, check_limit
+from sparkdl._base.typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
-from sparkdl.inputs import Inputs
-from sparkdl.limits import MAX_BAGS, check_limit
 from sparkdl.nn.bags import join_bags
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import LecunUniform

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real2, supports_dtypes
 from sparkdl.compiled.kernels import Real3, kernel_without_fastmath
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector, store_vector

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Pointer, Real, float32_kernel, subroutine
 from sparkdl.compiled.simd import (

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, inline
 from sparkdl.compiled.amx import (
     SIDE,

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, Real2, inline, supports_dtypes
 from sparkdl.compiled.amx import SIDE, TILE, configure_tiles, release_tiles
 from sparkdl.compiled.kernels import Real3, Real4, float32_kernel

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, Real2, inline, subroutine
 from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.kernels import (

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import kernel
 from sparkdl.compiled.kernels import Byte2
 from sparkdl.ops.packed_weights import MULTIPLIER

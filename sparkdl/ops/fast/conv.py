@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import Real2, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Real3, Real4, Real6
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, store_vector

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, Real2, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.kernels import Real4

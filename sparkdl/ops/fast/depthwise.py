@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Index2, Real1, inline, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES, has_avx512
 from sparkdl.compiled.kernels import Real3, Real4

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.simd import (
     count_lanes,

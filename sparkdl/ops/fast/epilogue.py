@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import Index1, Real1, Real2, inline, kernel, subroutine, supports_dtypes
 from sparkdl.compiled.blas import get_product_helpers, run_in_parts
 from sparkdl.compiled.kernels import Real4, get_entry_point

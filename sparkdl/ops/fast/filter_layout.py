@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real2, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Real3
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, prefetch, store_vector

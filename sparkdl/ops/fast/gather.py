@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import inline
 
 U = tuple(np.uint64(k) for k in range(9))

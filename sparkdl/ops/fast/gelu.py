@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.polynomial import chebyshev
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Real, float32_kernel
 from sparkdl.compiled.simd import (

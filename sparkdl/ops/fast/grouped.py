@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, kernel, supports_dtypes
 from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.kernels import Real4

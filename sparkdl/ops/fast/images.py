@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import inline
 from sparkdl.compiled.kernels import Real3
 from sparkdl.compiled.simd import (

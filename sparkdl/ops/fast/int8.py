@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, Real2, inline, supports_dtypes
 from sparkdl.compiled.blas import get_blas_substitutes, get_product_helpers, run_in_parts
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic, get_int8_register_bytes, has_vnni

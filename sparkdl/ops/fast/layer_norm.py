@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Double1, Double2, Real, Real3
 from sparkdl.ops.norm import ROW_ELEMENTS, sum_merged_pixels, tile_channels

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, inline, kernel, subroutine, supports_dtypes
 from sparkdl.compiled.blas import get_product_helpers, is_batch_invariant, is_blas_single_threaded, run_in_parts
 from sparkdl.compiled.dispatch import import_kernels

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled import Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Double2
 from sparkdl.compiled.simd import (

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index2, Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Double2, Real3
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector, multiply_add, store_vector

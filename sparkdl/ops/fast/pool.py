@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Index2, Real2, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Byte2
 from sparkdl.ops.fast.gather import compute_channel_block_offsets, gather_channel_blocks

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real2, inline, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Byte2
 from sparkdl.compiled.simd import (

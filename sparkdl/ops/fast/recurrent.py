@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, Real2, inline
 from sparkdl.compiled.kernels import Real3, float32_kernel, get_entry_point
 from sparkdl.compiled.precision import uses_bfloat16

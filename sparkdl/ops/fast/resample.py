@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index2, Real2, kernel, supports_dtypes
 from sparkdl.ops.fast.gather import compute_channel_block_offsets, gather_channel_blocks
 from sparkdl.ops.window import Pair

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import inline, kernel, supports_dtypes
 from sparkdl.compiled.kernels import Strided4, get_entry_point
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, store_vector

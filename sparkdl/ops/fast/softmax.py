@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Index1, Real1, Real2, inline
 from sparkdl.compiled.kernels import Double1, Real, float32_kernel
 from sparkdl.compiled.simd import (

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import Real1, Real2, inline, kernel, subroutine, supports_dtypes
 from sparkdl.compiled.kernels import Real4, Strided3, Strided4, get_entry_point
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector

@@ -8,7 +8,7 @@ from functools import partial
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import broadcast
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.core import ring_allreduce

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce import overlap, reduction

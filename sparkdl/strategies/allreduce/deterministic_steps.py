@@ -12,7 +12,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import allgather
 from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.data import Placement

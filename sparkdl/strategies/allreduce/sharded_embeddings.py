@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.row_routes import RowRoutes
 from sparkdl.distributed.state_parts import ModelPartition, ParameterSlice, StatePartitioning

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.collectives import allgatherv, allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps, gather_rank_state, split_rank_state
 from sparkdl.optim.blocks import norm

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from sparkdl import simulate
+from sparkdl._base.fields import NON_NEGATIVE
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.traffic import estimate_compression_traffic
@@ -16,7 +17,6 @@ from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce import reduction
 from sparkdl.distributed.reduce.overlap import MIB
 from sparkdl.distributed.state_parts import StatePartitioning
-from sparkdl.fields import NON_NEGATIVE
 from sparkdl.strategies.allreduce._replicas import restore_from_replica
 from sparkdl.strategies.allreduce.dense_steps import BucketedTrainer, CompressedTrainer, ShardedOptimizerTrainer
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerTrainer

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport, allreduce
 from sparkdl.comm.collectives import allgatherv

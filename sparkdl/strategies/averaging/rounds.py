@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.nn import Model

@@ -12,14 +12,14 @@ from functools import partial
 from typing import Any, Literal
 
 from sparkdl import simulate
+from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.omissions import allow_omitting, declare_omitted_names
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.defaults.local_steps import EXACT_BITS
-from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import check_algorithm_suits_hosts, check_allreduce_algorithm_name
-from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, Optimizer, OuterOptimizer
 from sparkdl.strategies._advice import Remedy, suggest_longer_period
 from sparkdl.strategies._local_steps import (

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.collectives import allgatherv
 from sparkdl.comm.gossip.exchange import Mixer

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.gossip.pairwise import BipartitePairing, answer_exchange, notify_averaging_done, start_exchange

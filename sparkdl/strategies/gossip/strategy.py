@@ -15,7 +15,9 @@ from typing import Any, Literal
 import numpy as np
 
 from sparkdl import simulate
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL, Interval
+from sparkdl._base.omissions import allow_omitting, declare_omitted_names
+from sparkdl._base.typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip.mixing import compressed_gossip_average, init_compressed_gossip_state, push_sum_average
@@ -24,12 +26,10 @@ from sparkdl.comm.gossip.weights import check_topology, mixing_matrix
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.core import gossip as core
 from sparkdl.defaults.local_steps import EXACT_BITS
-from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import _local_steps
 from sparkdl.strategies._advice import Remedy, suggest_longer_period

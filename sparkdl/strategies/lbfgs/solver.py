@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import check_memory
+from sparkdl._base.typing import Array
 from sparkdl.errors import TrainingError
-from sparkdl.limits import check_memory
 from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, deterministic_dot, search_strong_wolfe
 from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepStats, StepVector, TrainState
 

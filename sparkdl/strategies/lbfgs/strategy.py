@@ -10,12 +10,12 @@ from typing import Any, Literal
 import numpy as np
 
 from sparkdl import simulate
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NON_NEGATIVE
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import Backend, BroadcastRef, Shards, TaskSlots
 from sparkdl.data import ShardHandle
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, NON_NEGATIVE
 from sparkdl.nn import Ctx
 from sparkdl.strategies._core_steps import ReducerSteps
 from sparkdl.strategies.base import Strategy

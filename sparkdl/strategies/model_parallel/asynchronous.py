@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.strategies.model_parallel.channels import ExpectedArray
 from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner
 from sparkdl.strategies.model_parallel.schedule import PipelinePass

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, MeteredTransport, Transport
 from sparkdl.distributed.worker.groups import NewGroup

@@ -9,9 +9,9 @@ from collections import Counter
 
 import numpy as np
 
+from sparkdl._base.resources import BASE_BYTES, available_memory
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import ShardHandle
-from sparkdl.resources import BASE_BYTES, available_memory
 from sparkdl.simulate import SimulatedStrategy
 from sparkdl.simulate.cluster import OPERATIONS_PER_S, Cluster, ComputeTimeModel
 from sparkdl.simulate.run import simulate

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import SoftmaxCrossEntropy
 from sparkdl.nn.losses.basic import resolve_sample_weights, valid_label_mask
 from sparkdl.strategies.model_parallel.rows import TensorParallelExchange

@@ -7,7 +7,7 @@ from zlib import crc32
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.base import is_finite
 from sparkdl.core.ring_allreduce import chunk_bounds

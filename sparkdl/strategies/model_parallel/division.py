@@ -10,8 +10,8 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl._text import format_suggestion
-from sparkdl._typing import Shape
+from sparkdl._base.text import format_suggestion
+from sparkdl._base.typing import Shape
 from sparkdl.distributed.state_parts import ModelPartition, ParameterSlice, StatePartitioning
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, SoftmaxCrossEntropy

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from sparkdl._base.fields import COUNT, check_fields
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, check_fields
 
 
 class GridPosition(NamedTuple):

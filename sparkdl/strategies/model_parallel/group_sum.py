@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import GradientBucketReducer, ReductionThread

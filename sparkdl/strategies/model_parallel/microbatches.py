@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.train import FitSpec
 from sparkdl.train.step.gradient import ShardBatchSampler

@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport, allgather, allreduce, reduce_scatter
 from sparkdl.comm.collectives import alltoallv
 from sparkdl.core.ring_allreduce import chunk_bounds

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn.containers.sequential import NamedSublayer
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import TensorParallelOps

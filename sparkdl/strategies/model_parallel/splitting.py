@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
 from sparkdl import nn
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.core.ring_allreduce import chunk_bounds
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.errors import ConfigError

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
 from sparkdl.nn.containers.sequential import FusedLayerChain, NamedSublayer, run_backward, run_forward

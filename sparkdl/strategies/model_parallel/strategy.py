@@ -10,6 +10,7 @@ from typing import Literal
 
 import numpy as np
 
+from sparkdl._base.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.traffic import estimate_compression_traffic
@@ -19,7 +20,6 @@ from sparkdl.distributed.reduce.overlap import MIB
 from sparkdl.distributed.reduce.reduction import shift_segment_offsets_to_zero
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.simulate import SimulatedStrategy
 from sparkdl.simulate.pipeline import SimulatedPipeline
 from sparkdl.strategies.base import Strategy

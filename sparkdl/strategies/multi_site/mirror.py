@@ -9,7 +9,7 @@ import math
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import CommError, Transport, allreduce
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.weights import ShardState

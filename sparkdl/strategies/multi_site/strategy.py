@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 
 from sparkdl import simulate
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL, NON_NEGATIVE
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport, allreduce, barrier
 from sparkdl.comm.transport.addresses import iter_network_interfaces
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.strategies.multi_site.mirror import CrossSiteWeightShard
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.parameter_server.strategy import ParameterServer

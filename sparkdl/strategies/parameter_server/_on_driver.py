@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.distributed.pool.pool import Result, WorkerPool
 from sparkdl.distributed.pool.protocol import BLOCK, GRADIENT, VALIDATE, Work
 from sparkdl.optim.blocks import norm

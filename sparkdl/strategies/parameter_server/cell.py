@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport, allreduce
 from sparkdl.comm.transport.subgroup import Subgroup

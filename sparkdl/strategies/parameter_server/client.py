@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed
 from sparkdl.comm.compress.exchange import create_message_rng

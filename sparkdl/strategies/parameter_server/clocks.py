@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.optim import Clip
 from sparkdl.optim.blocks import norm
 from sparkdl.optim.clip import clip_by_norm, clip_by_value

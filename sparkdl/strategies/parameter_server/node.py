@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup

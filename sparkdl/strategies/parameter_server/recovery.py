@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.distributed.context import BY_RANK
 from sparkdl.distributed.recovery import METRIC_SUMS, SurvivorStates
 from sparkdl.distributed.reduce.reduction import MEMORY

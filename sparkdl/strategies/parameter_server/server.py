@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.memory import CompressorState

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from sparkdl import simulate
+from sparkdl._base.fields import COUNT, NATURAL
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.data import Placement
@@ -15,7 +16,6 @@ from sparkdl.distributed.pool.jobs import check_backend
 from sparkdl.distributed.pool.pool import WorkerPool
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, NATURAL
 from sparkdl.strategies._resizing import is_finished
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.parameter_server._on_driver import ElasticSteps, RedundantSteps, count_elastic_shares

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.transport.base import wait_for_all

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 Damping = Literal["staleness", "workers", "none"]
 Event = dict[str, Any]

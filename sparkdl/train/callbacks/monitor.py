@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.train.metrics.metric_set import MetricSet
 from sparkdl.train.state import TrainState

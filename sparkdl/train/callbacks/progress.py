@@ -13,8 +13,8 @@ from typing import Any, TextIO
 
 from typing_extensions import Self
 
-from sparkdl._counting import call_periodically
-from sparkdl._text import mark_macro
+from sparkdl._base.counting import call_periodically
+from sparkdl._base.text import mark_macro
 from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.state import TrainState
 

@@ -22,9 +22,9 @@ from typing import Any
 import numpy as np
 
 import sparkdl
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError, TrainingError
-from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import FrozenParameters

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError, reraise_as
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.outputs import find_complete_folder

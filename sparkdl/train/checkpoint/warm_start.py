@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.nn.transforms.torch_files import TORCH_SUFFIXES, read_state_dict

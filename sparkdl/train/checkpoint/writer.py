@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 import sparkdl
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import describe_kernel_backend
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.nn import Layout

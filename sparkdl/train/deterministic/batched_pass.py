@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 
 Subtree = tuple[int, int]  # (level, index): over the terms [index 2^level, (index + 1) 2^level)
 Arrays = tuple[Array, ...]

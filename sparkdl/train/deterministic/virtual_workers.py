@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.blas import is_blas_single_threaded, make_blas_single_threaded
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError

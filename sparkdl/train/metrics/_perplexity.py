@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import TokenMean
 from sparkdl.train.metrics.regression import RowAveragedMetric
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Literal
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 
 
 class Metric(ABC):

@@ -10,9 +10,9 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.limits import MAX_HISTOGRAM_BINS, check_limit
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.limits import MAX_HISTOGRAM_BINS, check_limit
 from sparkdl.train.metrics.base import Metric, divide_or_zero
 
 AverageKind = Literal["macro", "micro", "binary"]

@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._text import MACRO_AVERAGES
-from sparkdl._typing import Array, Label, Shape
+from sparkdl._base.text import MACRO_AVERAGES
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.train.history import NOT_PLOTTED
 from sparkdl.train.metrics.base import Metric

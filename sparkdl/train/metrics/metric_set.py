@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._text import MACRO_AVERAGES, format_names
-from sparkdl._typing import Array, Label, Shape
-from sparkdl.codec.schema import ClassRegistry, Schema
+from sparkdl._base.codec.schema import ClassRegistry, Schema
+from sparkdl._base.text import MACRO_AVERAGES, format_names
+from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import (
     AsinhScaled,

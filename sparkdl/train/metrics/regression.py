@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.regression import compute_deviance, parse_quantiles
 from sparkdl.train.metrics.base import Metric, divide_or_zero

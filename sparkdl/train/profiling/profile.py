@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-from sparkdl._text import format_table
+from sparkdl._base.text import format_table
 from sparkdl.nn.summary import UnquotedReprString
 
 Path = tuple[str, ...]

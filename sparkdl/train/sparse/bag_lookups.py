@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.inputs import SparseVectorBatch
+from sparkdl._base.inputs import SparseVectorBatch
+from sparkdl._base.typing import Array
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 
 MAX_SCAN_RATIO = 256  # up to this many table rows per lookup, a table-sized array is faster than sorting or searching

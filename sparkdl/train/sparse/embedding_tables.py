@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.frequencies import estimate_distinct_values

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.optim.blocks import norm
 from sparkdl.train.config import FitSpec
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet

@@ -15,7 +15,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import ParameterSegment, view_segment
 from sparkdl.optim.blocks import norm

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from sparkdl._typing import Array
-from sparkdl.fields import POSITIVE, UNIT, check_fields
+from sparkdl._base.fields import POSITIVE, UNIT, check_fields
+from sparkdl._base.typing import Array
 from sparkdl.nn import Loss, Model, PerPixel, SoftmaxCrossEntropy
 
 softmax = SoftmaxCrossEntropy().to_predictions

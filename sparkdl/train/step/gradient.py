@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.resources import available_cpus
+from sparkdl._base.typing import Array
 from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn.losses.contrastive import shares_negatives
-from sparkdl.resources import available_cpus
 from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient

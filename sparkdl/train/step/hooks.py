@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.tabular.category_dropout import CategoryDropout
 from sparkdl.nn import Ctx

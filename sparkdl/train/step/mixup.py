@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import Loss
 
 MIXUP = 4  # random stream ID in the seed tuple (seed, stream, epoch, row)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import ShardReader
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.losses.contrastive import GROUP_SIZE

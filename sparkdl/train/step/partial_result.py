@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import KernelStatus, kernel_status
 from sparkdl.train.deterministic.tree_sum import TreeSum
 from sparkdl.train.profiling.profile import Profile

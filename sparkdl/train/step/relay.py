@@ -13,7 +13,7 @@ from typing import cast
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.shards.pack import concat_batches
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows

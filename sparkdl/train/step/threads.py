@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled.blas import share_products, single_threaded_blas, warm_up_blas
 from sparkdl.nn import CommunicationHooks, Ctx, Layer, Model
 from sparkdl.nn.model import BatchLossTotals, Objective

@@ -8,7 +8,7 @@ from functools import cached_property
 from numpy.typing import DTypeLike
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layout import Layout
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.train.step.divisor import Divisor

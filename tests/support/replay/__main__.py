@@ -16,9 +16,9 @@ import tempfile
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from sparkdl._base.versions import tomllib
 from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.compiled.fingerprint import cpu_features, list_portable_settings
-from sparkdl.versions import tomllib
 from tests.support.history import extract_commit, find_commit
 from tests.support.replay.fits import FITS, select_fits
 from tests.support.spark_processes import ROOT, environment

@@ -14,13 +14,13 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, config, nn
+from sparkdl._base.omissions import is_omitted
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import choose_workers, describe_cluster
 from sparkdl.backends.base import TaskSlots
-from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce
 from tests.support.pretrained import GOLDEN, WORDS

@@ -12,7 +12,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import limits, nn, tuning
+from sparkdl import nn, tuning
+from sparkdl._base import limits
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.config.sections import SimulateConfig
 from sparkdl.data import Cutout, RandomCrop

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import sparkdl
+from sparkdl._base.versions import create_dataframe
 from sparkdl.api.training.workload import Workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.backends.spark import base, broadcast
@@ -24,7 +25,6 @@ from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.spark import waits
 from sparkdl.spark.executors import Executor, assign_executors
 from sparkdl.spark.slots import count_requested_slots
-from sparkdl.versions import create_dataframe
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.reference import blobs
 

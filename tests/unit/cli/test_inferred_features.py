@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl.versions import tomllib
+from sparkdl._base.versions import tomllib
 
 
 @pytest.mark.parametrize(

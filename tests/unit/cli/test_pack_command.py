@@ -13,10 +13,10 @@ import pyspark
 import pytest
 
 from sparkdl.__main__ import main
+from sparkdl._base.versions import list_spark_requirements
 from sparkdl.cli._packing import requirements
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.errors import ConfigError
-from sparkdl.versions import list_spark_requirements
 from tests.support.spark_processes import environment
 from tests.support.waits import wait_until
 

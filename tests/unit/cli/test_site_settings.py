@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from sparkdl.__main__ import main
-from sparkdl._security import get_security, parse_security
+from sparkdl._base.security import get_security, parse_security
 from sparkdl.cli._hadoop_site import read_hadoop_site
 from sparkdl.data.shards import writer
 from tests.support.s3 import run_s3_server
@@ -29,7 +29,7 @@ TRAIN = [
 ]
 WARN = """
 import argparse, logging
-from sparkdl._security import parse_security
+from sparkdl._base.security import parse_security
 from sparkdl.cli.command import run_command_reporting_errors
 parse_security({"spark.redaction.string.regex": "card-[0-9]+"})
 run_command_reporting_errors(lambda _: logging.warning("cannot parse %r", "card-12"), argparse.Namespace(verbose=False))

@@ -13,8 +13,8 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 import sparkdl
-from sparkdl import credentials
 from sparkdl.__main__ import main
+from sparkdl._base import credentials
 from sparkdl.cli._packing.requirements import choose_spark_version
 from sparkdl.cli._submit.driver import decode_argument
 from sparkdl.cli.commands import submit

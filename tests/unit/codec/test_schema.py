@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.codec.annotations import FlattenKeysMarker
-from sparkdl.codec.location import ConfigLocation, format_value, resolve_path
-from sparkdl.codec.schema import ClassRegistry, Codec, Schema
+from sparkdl._base.codec.annotations import FlattenKeysMarker
+from sparkdl._base.codec.location import ConfigLocation, format_value, resolve_path
+from sparkdl._base.codec.schema import ClassRegistry, Codec, Schema
+from sparkdl._base.fields import FRACTION, PATH, POSITIVE, Interval
 from sparkdl.errors import ConfigError
-from sparkdl.fields import FRACTION, PATH, POSITIVE, Interval
 from tests.support.case_groups import within
 
 COUNT = Interval(1, float("inf"), "[)", integer=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from sparkdl.versions import tomllib
+from sparkdl._base.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 API = tomllib.loads((ROOT / "docs/api.toml").read_text(encoding="utf-8"))

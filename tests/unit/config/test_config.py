@@ -14,14 +14,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
+from sparkdl._base.omissions import is_omitted
+from sparkdl._base.versions import tomllib
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, from_dict, load, to_dict
 from sparkdl.config.choices import NETWORKS, SCHEMA
 from sparkdl.config.load import load_network_speeds
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
-from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
 from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
@@ -32,7 +33,6 @@ from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue
 from sparkdl.train.config import Training
 from sparkdl.train.metrics import Accuracy, Metric, TopKAccuracy
-from sparkdl.versions import tomllib
 from tests import catalogue
 from tests.support.case_groups import within
 

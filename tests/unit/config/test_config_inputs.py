@@ -11,12 +11,12 @@ import pandas as pd
 import pytest
 
 from sparkdl import DataSpec, Training, nn
+from sparkdl._base.limits import MAX_CONFIG_BYTES
 from sparkdl.config import apply_overrides, from_dict, load
 from sparkdl.config.load import convert_argument_to_config, find_relative_paths, load_network_speeds
 from sparkdl.config.sections import CheckpointConfig
 from sparkdl.data import Number
 from sparkdl.errors import ConfigError
-from sparkdl.limits import MAX_CONFIG_BYTES
 from sparkdl.optim import SGD, Optimizer
 
 DATA = {"train": "t.csv", "features": ["x"], "label": "y"}

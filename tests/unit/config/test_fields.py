@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import pytest
 
+from sparkdl._base.fields import UNIT, check_fields
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import UNIT, check_fields
 
 if TYPE_CHECKING:
     from pathlib import Path

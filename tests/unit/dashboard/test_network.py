@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Shape
+from sparkdl._base.typing import Shape
 from sparkdl.dashboard import network as module
 from sparkdl.dashboard.network import describe_network
 from sparkdl.nn import Graph, Layer, Model, Node

@@ -11,7 +11,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, limits
+from sparkdl import DataSpec
+from sparkdl._base import limits
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.data import Category
 from sparkdl.data.io import decoding

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sparkdl import limits
+from sparkdl._base import limits
 
 SCRIPT = """
 import gzip, pathlib, resource, sys

@@ -12,12 +12,12 @@ import pytest
 import sparkdl
 from sparkdl import nn, optim, plan, tuning
 from sparkdl.__main__ import main
+from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.config.choices import ModelConfig
 from sparkdl.defaults import large_batch
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import ModelAveraging
-from sparkdl.versions import tomllib
 from tests.support.task_cases import CASES
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from sparkdl.versions import tomllib
+from sparkdl._base.versions import tomllib
 from tests.support.case_groups import within
 from tests.support.spark_processes import ROOT
 
@@ -74,7 +74,7 @@ def test_example_uses_only_the_documented_api(path):
         ("from sparkdl.nn import unwrap_loss as u", ["sparkdl.nn.unwrap_loss"]),
         ("from sparkdl import nn as n\nn.unwrap_loss(x)", ["sparkdl.nn.unwrap_loss"]),
         ("import sparkdl.data\nsparkdl.data.LabelMap", ["sparkdl.data.LabelMap"]),
-        ("from sparkdl._typing import Array", ["sparkdl._typing.Array"]),
+        ("from sparkdl._base.typing import Array", ["sparkdl._base.typing.Array"]),
         ("from sparkdl.nn import *", ["sparkdl.nn.*"]),
         ("model._scorer\ngetattr(ctx, '_sample')", ["_sample", "_scorer"]),
         ("class S(Base):\n    def traits(self): ...", ["traits"]),

@@ -13,8 +13,8 @@ import pytest
 from examples import dynamic_graphs, paxos, pipelined_rnn, pruned_fft, pydtnn_flags
 from sparkdl import config, nn, optim
 from sparkdl.__main__ import main
+from sparkdl._base.versions import tomllib
 from sparkdl.comm import in_process_group
-from sparkdl.versions import tomllib
 
 pytestmark = pytest.mark.long
 

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 from pyspark.errors import AnalysisException
 
+from sparkdl._base.credentials import mask_keys_in_errors, redact
 from sparkdl.config import from_dict
-from sparkdl.credentials import mask_keys_in_errors, redact
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.lake import Registry, ServedModel, score_partition, serving
 from sparkdl.storage.files import LocalFiles

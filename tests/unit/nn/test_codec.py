@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
+from sparkdl._base.versions import tomllib
 from sparkdl.nn import (
     MSE,
     BatchNorm,
@@ -31,7 +32,6 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.losses.basic import Huber
-from sparkdl.versions import tomllib
 from tests.support.case_groups import within
 
 

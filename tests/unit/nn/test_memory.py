@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.memory import count_largest_activation, require_memory
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn import (
     MAE,
     MSE,

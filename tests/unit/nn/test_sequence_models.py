@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl import optim
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import (
     GRU,
     LSTM,

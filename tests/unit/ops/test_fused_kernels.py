@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from sparkdl import nn, optim
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.emitter import has_avx512
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.gradients import add_product_to_gradient
 from sparkdl.ops import depthwise
 from sparkdl.ops.activation import (

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import blas, use_compiled_kernels
 from sparkdl.compiled.byte_tiles import get_int8_register_bytes
 from sparkdl.ops.conv import conv2d

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import batch_invariant_matmul, share_products
 from sparkdl.ops.fast import matmul as fast

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Muon

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.optim import LAMB, LARS, SGD, AdaGrad, Adam, AdamW, ElementwiseRule, Nadam, Optimizer, RMSProp, Rule
 from sparkdl.optim.blocks import BLOCK, ParameterSpan, iter_tensor_spans, merge_spans, norm
 from tests.support.case_groups import within

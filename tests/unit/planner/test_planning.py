@@ -12,15 +12,15 @@ from pyspark.sql import DataFrame, SparkSession
 
 import sparkdl
 from sparkdl.__main__ import main
+from sparkdl._base.resources import BASE_BYTES
+from sparkdl._base.versions import tomllib
 from sparkdl.config import load
 from sparkdl.planner import TrainingPlan, planning
 from sparkdl.planner.conditions import build_cluster_profile_from_config
 from sparkdl.planner.limits import find_bottlenecks
 from sparkdl.planner.local_step import StepTime, interpolate_step_times
 from sparkdl.planner.scaling import ScalingEstimate
-from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
-from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 CONF = str(ROOT / "conf" / "digits-allreduce.toml")

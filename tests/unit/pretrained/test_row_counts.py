@@ -10,8 +10,9 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, _counting, pretrained
-from sparkdl._counting import RowCounter, add_rows, show_count
+from sparkdl import DataSpec, pretrained
+from sparkdl._base import counting as _counting
+from sparkdl._base.counting import RowCounter, add_rows, show_count
 from sparkdl.api.training import dataset
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.apps.text import finetune

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sparkdl.codec.schema import ClassRegistry
+from sparkdl._base.codec.schema import ClassRegistry
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.config.choices import SCHEMA
 from sparkdl.nn.zoo import ZOO

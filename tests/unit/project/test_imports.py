@@ -179,7 +179,7 @@ SPARK = tuple(
 # The value types of `defaults`, which every package may import. They import only each other and `fields`.
 VALUE_TYPES = {f"sparkdl.defaults.{name}" for name in ("omissions", "versions", "sources", "reading", "local_steps")}
 # Outside `defaults`, only the code that stores settings reads the version of the defaults or tests for an omission.
-READERS = {"sparkdl/data/spec.py", "sparkdl/codec/schema.py", "sparkdl/config/_omitted.py"}
+READERS = {"sparkdl/data/spec.py", "sparkdl/_base/codec/schema.py", "sparkdl/config/_omitted.py"}
 READS = re.compile(r"defaults_version|get_requested_version|NEWEST_VERSION|(is|list)_omitted|list_lost_omissions")
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
@@ -355,13 +355,13 @@ def test_only_the_defaults_package_reads_versions_and_omissions() -> None:
 def test_the_value_types_of_the_defaults_import_no_other_package() -> None:
     for name in VALUE_TYPES:
         modules = {module for module, _ in imports(ROOT / f"{name.replace('.', '/')}.py")}
-        assert {module for module in modules if module.startswith("sparkdl")} <= {*VALUE_TYPES, "sparkdl.fields"}
+        assert {module for module in modules if module.startswith("sparkdl")} <= {*VALUE_TYPES, "sparkdl._base.fields"}
 
 
 def test_the_core_imports_only_numpy_and_itself() -> None:
     modules = {module for path in (PACKAGE / "core").glob("*.py") for module, _ in imports(path)}
     others = {module for module in modules if module.split(".")[0] not in sys.stdlib_module_names}
-    assert others == {"numpy", "sparkdl._typing", "sparkdl.core.interfaces"}
+    assert others == {"numpy", "sparkdl._base.typing", "sparkdl.core.interfaces"}
 
 
 def test_only_the_registries_name_an_application_in_a_string() -> None:

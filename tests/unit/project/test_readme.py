@@ -9,10 +9,10 @@ import pytest
 
 from bench.support.plot_cores import read_fits
 from scripts.run_guides import Example, find_examples, mask_values, prepare_folder, replace_outputs, run_example
+from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict, load
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
 from sparkdl.tasks.registry import HISTORY_TASKS
-from sparkdl.versions import tomllib
 from tests.support.spark_processes import environment
 
 ROOT = Path(__file__).resolve().parents[3]

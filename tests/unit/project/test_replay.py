@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
+from sparkdl._base.versions import tomllib
 from sparkdl.compiled.cache import PACKAGE_ROOT
 from sparkdl.data.tabular.column_types import KINDS
 from sparkdl.strategies.registry import STRATEGIES
 from sparkdl.tasks.registry import BUILT_IN
-from sparkdl.versions import tomllib
 from tests.support import quality
 from tests.support.history import commit_all, find_commit, run_git
 from tests.support.releases import PREVIOUS_RELEASE

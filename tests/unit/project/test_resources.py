@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sparkdl import resources
+from sparkdl._base import resources
 
 
 @pytest.fixture(params=["v2", "v1", "v1 subtree"])

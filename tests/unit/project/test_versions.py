@@ -17,8 +17,9 @@ from packaging.version import Version
 from pyspark.sql import SparkSession
 
 from scripts.test_extras import TOO_LARGE, pin_lower_bound, read_requirements
-from sparkdl import Interactions, TimeSeries, nn, versions
-from sparkdl.codec.annotations import list_config_keys
+from sparkdl import Interactions, TimeSeries, nn
+from sparkdl._base import versions
+from sparkdl._base.codec.annotations import list_config_keys
 from tests.support.spark_processes import ROOT
 from tests.versions.features import CHECKS
 

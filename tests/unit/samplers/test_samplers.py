@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.nn import Dense, Layer, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode

@@ -9,6 +9,7 @@ import pytest
 
 import sparkdl
 from sparkdl import TimeSeries
+from sparkdl._base.versions import create_dataframe
 from sparkdl.apps.forecasting.combination import CombinationWeights
 from sparkdl.apps.forecasting.outliers import remove_spikes
 from sparkdl.apps.forecasting.task import Forecasting
@@ -17,7 +18,6 @@ from sparkdl.apps.forecasting.windows import cut_windows
 from sparkdl.config import from_dict, to_dict
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.groups import collect
-from sparkdl.versions import create_dataframe
 from tests.support.commands import require_success
 
 pytestmark = pytest.mark.usefixtures("one_core")

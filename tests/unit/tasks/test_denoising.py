@@ -9,11 +9,11 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.apps.anomalies import network
 from sparkdl.apps.anomalies.metrics import RANKINGS
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.tasks.registry import TASKS
 from sparkdl.tuning import distill, ensemble
 

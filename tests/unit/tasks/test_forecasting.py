@@ -10,12 +10,12 @@ import pytest
 
 import sparkdl
 from sparkdl import TimeSeries, nn
+from sparkdl._base.versions import create_dataframe
 from sparkdl.apps.forecasting.frequency import parse_frequency
 from sparkdl.apps.forecasting.loss import MISSING, ForecastLoss
 from sparkdl.apps.forecasting.task import Forecasting
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks.lifecycle import Network
-from sparkdl.versions import create_dataframe
 from tests.support.commands import require_success
 from tests.support.spark_processes import ROOT
 

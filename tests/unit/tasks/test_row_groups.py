@@ -9,12 +9,12 @@ import pyarrow as pa
 import pytest
 from pyspark import TaskContext
 
+from sparkdl._base.versions import create_dataframe
 from sparkdl.data.spark._input_plan import explain
 from sparkdl.data.spark.snapshots import hold_snapshot
 from sparkdl.errors import DataError
 from sparkdl.tasks import groups
 from sparkdl.tasks.groups import collect, concat_marked, count_values, map_groups
-from sparkdl.versions import create_dataframe
 
 SCHEMA = pa.schema({"id": pa.string(), "values": pa.list_(pa.int64())})
 SIZES = {"a": 1, "b": 23, "c": 2, "d": 4, "e": 4, "f": 1}

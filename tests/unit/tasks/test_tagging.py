@@ -7,8 +7,8 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, nn, tuning
 from sparkdl.__main__ import main
+from sparkdl._base.inputs import SparseVectorBatch
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import SparseVectorBatch
 from sparkdl.serve.models import load_version
 from sparkdl.serve.protocol import Query
 from sparkdl.train import MetricSet

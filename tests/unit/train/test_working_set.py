@@ -14,9 +14,9 @@ import pytest
 
 import sparkdl
 from sparkdl import Callback, DataSpec, Training
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.data import Category
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import Ctx, Dense, Embedding, Flatten, Model, ReLU, Sequential, SoftmaxCrossEntropy, freeze
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, AdaGrad, Adam, Clip, Optimizer

@@ -17,6 +17,7 @@ import pytest
 
 import sparkdl
 from sparkdl import BestModel, Training, nn
+from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, Interrupted, ModelFormatError, TrainingError
 from sparkdl.optim import Adam, Cosine
@@ -37,7 +38,6 @@ from sparkdl.tuning.journal import TrialJournal, TrialRecord
 from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.search import run_search
 from sparkdl.tuning.settings import TrialSettings
-from sparkdl.versions import tomllib
 from tests.support.reference import blobs
 from tests.support.search_cases import SPACE, SPEC, fragile
 

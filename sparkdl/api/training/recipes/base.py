@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Literal, NamedTuple
 
+from sparkdl._base.sources import Decision, SettingSource
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.backends import Backend, Shards
@@ -20,7 +21,6 @@ from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS, BatchRule, choose_network_rule
-from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.standardized import unwrap_loss

@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl._base.sources import SettingSource
 from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.defaults.components import FitComponents, merge_training
-from sparkdl.defaults.sources import SettingSource
 from sparkdl.nn import Layer, Loss
 from sparkdl.tasks.network_task import NetworkTask
 from sparkdl.tasks.registry import get_task

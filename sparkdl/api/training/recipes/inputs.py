@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl._typing import Array
+from sparkdl._base.lazy import LazyRegistry
+from sparkdl._base.sources import SettingSource
+from sparkdl._base.typing import Array
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
@@ -12,8 +14,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import BatchRule
-from sparkdl.defaults.sources import SettingSource
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec, TrainState

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl._base.omissions import suggest_defaults
+from sparkdl._base.sources import Decision, SettingSource
 from sparkdl.api.autoconfig.reading import describe_arrays
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import arrays
@@ -26,8 +28,6 @@ from sparkdl.data.text.encoders import list_finetuned_encoders
 from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.omissions import suggest_defaults
-from sparkdl.defaults.sources import Decision, SettingSource
 from sparkdl.nn import Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, SEQUENCE_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.tasks.registry import get_task

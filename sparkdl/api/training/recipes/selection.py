@@ -7,12 +7,12 @@ from dataclasses import replace
 from numbers import Number
 from typing import Any
 
+from sparkdl._base.credentials import MASK, redact
+from sparkdl._base.lazy import LazyRegistry
 from sparkdl.api.training.presets import PRETRAINED, Preset
 from sparkdl.api.training.recipes.base import Operation, Recipe
 from sparkdl.api.training.recipes.plain import PlainRecipe
 from sparkdl.config.choices import NETWORKS, ModelConfig
-from sparkdl.credentials import MASK, redact
-from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Sequential
 from sparkdl.tasks import Task
 

@@ -20,6 +20,8 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
+from sparkdl._base.spark_settings import read_setting
+from sparkdl._base.versions import check_connect_supported
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
 from sparkdl.backends.spark.allocation import estimate_task_capacity, read_resource_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
@@ -47,8 +49,6 @@ from sparkdl.spark.jobs import ConnectJobTracker
 from sparkdl.spark.session import get_partition_index
 from sparkdl.spark.slots import PARALLELISM_KEYS, read_task_cpus, uses_dynamic_allocation
 from sparkdl.spark.waits import WaitMonitor, watch_jobs
-from sparkdl.spark_settings import read_setting
-from sparkdl.versions import check_connect_supported
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from functools import partial
 import pyarrow as pa
 from pyspark.sql import DataFrame
 
+from sparkdl._base.versions import add_note
 from sparkdl.backends.spark.connect.values import VALUES, pickle_to_arrow_batches, unpickle_from_arrow_batches
 from sparkdl.backends.spark.peers import RankTask, SparkTrainingJob
 from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
@@ -20,7 +21,6 @@ from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import ConnectJobTracker
 from sparkdl.spark.session import get_partition_index
-from sparkdl.versions import add_note
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from pyspark import cloudpickle
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BinaryType, IntegerType, StructField, StructType
 
-from sparkdl._security import read_security
+from sparkdl._base.security import read_security
 from sparkdl.backends.spark.serialization import from_bytes, from_file, to_bytes
 from sparkdl.storage.encryption import decrypt, encrypt, generate_key
 

@@ -15,15 +15,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from typing_extensions import Self
 
-from sparkdl import limits
-from sparkdl._typing import Array, Shape
+from sparkdl._base import limits
+from sparkdl._base.fields import check_fields
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import _standardize_strings, parse_floats_recording_invalid, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import DataError
-from sparkdl.fields import check_fields
-from sparkdl.inputs import Input
 
 FIELD_LIMITS = {
     "hash": limits.MAX_HASH_BUCKETS,

@@ -10,7 +10,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL, OverridableDefaultInt
+from sparkdl._base.inputs import Input
+from sparkdl._base.limits import MAX_CATEGORY_BYTES
+from sparkdl._base.omissions import apply_default
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import fits_int64, get_element_type, is_number, is_text
 from sparkdl.data.io.normalize import (
     normalize_string_array,
@@ -25,11 +29,7 @@ from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
 from sparkdl.data.text.words import split_sentences
-from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import DataError
-from sparkdl.fields import COUNT, NATURAL, OverridableDefaultInt
-from sparkdl.inputs import Input
-from sparkdl.limits import MAX_CATEGORY_BYTES
 
 MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
 MAX_WORD_LENGTH = 100  # characters that identify a word, so that a pasted blob does not make its row invalid

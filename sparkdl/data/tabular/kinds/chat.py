@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL, check_choice
+from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -19,7 +20,6 @@ from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers,
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, PretrainedKind
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.fields import COUNT, NATURAL, check_choice
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.chat import ChatFormat

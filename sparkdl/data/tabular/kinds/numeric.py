@@ -14,7 +14,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.data.io import quantities
 from sparkdl.data.io.arrow import is_text
@@ -25,8 +27,6 @@ from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edg
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.fields import COUNT, NATURAL
-from sparkdl.inputs import Input
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.inputs import Input
+from sparkdl._base.limits import MAX_RESIZED_SIDE, check_limit
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import fits_int64, is_spark_image_type, is_text
 from sparkdl.data.io.normalize import to_numpy_vector, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
@@ -27,9 +30,6 @@ from sparkdl.data.vision.ranges import check_pixel_range
 from sparkdl.data.vision.values import describe_image_value, holds_image_files, load_image_value
 from sparkdl.data.vision.views import ImageView, measure_source
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
-from sparkdl.fields import COUNT, NATURAL
-from sparkdl.inputs import Input
-from sparkdl.limits import MAX_RESIZED_SIDE, check_limit
 
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder

@@ -11,8 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from typing_extensions import Self
 
-from sparkdl import limits
-from sparkdl._typing import Array
+from sparkdl._base import limits
+from sparkdl._base.fields import COUNT, NATURAL
+from sparkdl._base.inputs import Input, SparseVectorBatch
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number
 from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -20,8 +22,6 @@ from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NATURAL
-from sparkdl.inputs import Input, SparseVectorBatch
 
 VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
 

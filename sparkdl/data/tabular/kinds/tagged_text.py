@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import BAG_ENTRY, Input
+from sparkdl._base.typing import Array
 from sparkdl.data.conventions.tagged_words import read_tagged_words, read_words
 from sparkdl.data.conventions.word_rows import are_words
 from sparkdl.data.io.arrow import is_list, is_text
@@ -21,7 +22,6 @@ from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, Table
 from sparkdl.data.tabular.kinds.pretrained import PretrainedFeatureEncoder, Text
 from sparkdl.data.text.values import Payloads
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.inputs import BAG_ENTRY, Input
 
 if TYPE_CHECKING:
     from sparkdl.pretrained.tokenizer import TokenizedWords

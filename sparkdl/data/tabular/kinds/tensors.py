@@ -10,8 +10,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl import limits
-from sparkdl._typing import Array, Shape
+from sparkdl._base import limits
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array, Shape
 from sparkdl.data.io.arrow import is_binary_type, is_integral_type, is_list, is_ml_vector_type, is_number
 from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -19,7 +20,6 @@ from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input
 
 
 @dataclass(frozen=True)

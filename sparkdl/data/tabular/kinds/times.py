@@ -13,7 +13,8 @@ import numpy as np
 import pyarrow as pa
 from typing_extensions import Self
 
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Input
+from sparkdl._base.typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import _standardize_strings, parse_times, record_unparsable_rows, trim_and_mask_missing
 from sparkdl.data.io.periods import find_period_starts
@@ -24,7 +25,6 @@ from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.inputs import Input
 
 TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 NO_TIME = np.iinfo(np.int64).min  # a missing time

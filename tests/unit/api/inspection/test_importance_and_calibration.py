@@ -13,7 +13,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ConfigError
 
 pytestmark = pytest.mark.usefixtures("one_core")

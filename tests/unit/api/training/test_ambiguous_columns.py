@@ -11,10 +11,10 @@ import pytest
 import sparkdl
 from sparkdl import Callback, DataSpec
 from sparkdl.__main__ import main
+from sparkdl._base.versions import tomllib
 from sparkdl.api.training import verdict as _verdict
 from sparkdl.errors import ConfigError
 from sparkdl.tuning import search
-from sparkdl.versions import tomllib
 from tests.support.commands import require_success
 
 pytestmark = pytest.mark.usefixtures("one_core")

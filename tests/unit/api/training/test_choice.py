@@ -5,6 +5,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import DataSpec
+from sparkdl._base.versions import tomllib
 from sparkdl.api.autoconfig import choice
 from sparkdl.api.autoconfig.features import SKIPPING_RULES
 from sparkdl.api.autoconfig.inference import infer_config
@@ -16,7 +17,6 @@ from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.source.opening import open_source
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.upgrade import upgrade
-from sparkdl.versions import tomllib
 from tests.support.layouts import write_files, write_table
 
 COUNT = 60

@@ -15,7 +15,8 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import DataSpec, TrainedModel, Training, limits, nn, optim
+from sparkdl import DataSpec, TrainedModel, Training, nn, optim
+from sparkdl._base import limits
 from sparkdl.cli import job
 from sparkdl.config import from_dict, load
 from sparkdl.data import Category, Number

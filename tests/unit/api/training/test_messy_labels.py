@@ -14,6 +14,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, EarlyStopping, nn
+from sparkdl._base.versions import create_dataframe
 from sparkdl.api.autoconfig.labels import infer_task
 from sparkdl.api.sources import materialize_shards
 from sparkdl.config import from_dict
@@ -25,7 +26,6 @@ from sparkdl.data.text_labels import look_like_tag_lists
 from sparkdl.errors import DataError
 from sparkdl.lake import retrain
 from sparkdl.lake.validation.statistics import classify_columns
-from sparkdl.versions import create_dataframe
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

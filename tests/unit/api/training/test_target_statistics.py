@@ -366,5 +366,5 @@ def test_the_keys_count_against_the_limit_of_the_vocabularies(monkeypatch):
     assert list(encoder.statistics.vocabularies) == ["user", "item_id"]
     embedded = sum(f.index_vocabulary.values.nbytes for f in encoder.features if f.index_vocabulary)
     limit = embedded + pa.array(ROWS["user"].unique()).cast(pa.string()).nbytes + 200
-    monkeypatch.setattr(sparkdl.limits, "MAX_VOCABULARY_BYTES", limit)
+    monkeypatch.setattr(sparkdl._base.limits, "MAX_VOCABULARY_BYTES", limit)
     assert list(get_statistics(read(ROWS, spec={"target_statistics": True})).vocabularies) == ["user"]

@@ -13,6 +13,7 @@ import pytest
 
 import sparkdl
 from sparkdl import Callback, Training, nn
+from sparkdl._base.inputs import BAG_ENTRY
 from sparkdl.api.training import sample
 from sparkdl.api.training.balance import can_balance
 from sparkdl.api.training.dataset import read_data
@@ -27,7 +28,6 @@ from sparkdl.data import DataInfo, ShardReader, Text
 from sparkdl.data.shards.balance import divide_by_tokens
 from sparkdl.data.shards.shard import ShardMissing
 from sparkdl.data.text.lengths import RowLengths
-from sparkdl.inputs import BAG_ENTRY
 from sparkdl.planner.conditions import build_cluster_profile_from_config
 from sparkdl.planner.local_step import StepTime, measure_step_time
 from sparkdl.planner.scaling import simulate_worker_counts

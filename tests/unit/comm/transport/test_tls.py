@@ -9,7 +9,7 @@ import subprocess
 import numpy as np
 import pytest
 
-from sparkdl.codec.location import ConfigLocation
+from sparkdl._base.codec.location import ConfigLocation
 from sparkdl.comm import TransportOptions, allreduce
 from sparkdl.comm.rendezvous import connect
 from sparkdl.comm.transport.errors import RendezvousError

@@ -16,7 +16,7 @@ import pytest
 from pyiceberg.catalog import load_catalog
 
 import sparkdl
-from sparkdl._security import apply_properties
+from sparkdl._base.security import apply_properties
 from sparkdl.data import DataFiles, read_path
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.tables.opening import open_table

@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl._base.inputs import Input
 from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json
 from sparkdl.data.tabular.kinds.base import Feature, Kind
 from sparkdl.errors import DataError
-from sparkdl.inputs import Input
 from tests.support.pretrained import GOLDEN, make_images
 
 pytestmark = pytest.mark.usefixtures("one_core")

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
+from sparkdl._base.versions import tomllib
 from sparkdl.nn import (
     MSE,
     BatchNorm,
@@ -33,7 +34,6 @@ from sparkdl.nn import (
     summary,
 )
 from sparkdl.nn.codec import decode_layer, encode
-from sparkdl.versions import tomllib
 from tests.support.case_groups import within
 
 RNG = np.random.default_rng(91)

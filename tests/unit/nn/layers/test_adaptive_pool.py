@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import AdaptiveAvgPool1D, AdaptiveAvgPool2D, AdaptiveMaxPool1D, AdaptiveMaxPool2D, Ctx, Layer
 from tests.support.onnx_node import channels_first, channels_last
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scipy.special import softmax
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import (
     CrossAttention,
     Ctx,

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.layer import Ctx
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.ops import norm

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.inputs import SparseVectorBatch
+from sparkdl._base.inputs import SparseVectorBatch
 from sparkdl.ops import embedding_bag
 from sparkdl.ops.fast import embedding_bag as compiled
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.conv1d import MaxPool1D

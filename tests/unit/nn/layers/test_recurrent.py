@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from scipy.special import expit
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import GRU, LSTM, MSE, Ctx, Embedding, Layout, Model, Sequential, SimpleRNN
 from sparkdl.nn.layers.dropout import draw_dropout_mask
 from tests.support.case_groups import within

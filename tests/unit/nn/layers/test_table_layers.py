@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from sparkdl.inputs import Input, Inputs
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.nn import Ctx, Layout, MemberMean, Members, SoftmaxCrossEntropy, TableEmbedding
 
 RNG = np.random.default_rng(2)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import AvgPool3D, BatchNorm, Conv3D, Ctx, GlobalAvgPool, Layer, MaxPool3D
 from sparkdl.ops import volume
 from tests.support.onnx_node import channels_first, channels_last

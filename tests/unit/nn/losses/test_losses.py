@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import scipy.special
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from tests.support.case_groups import within

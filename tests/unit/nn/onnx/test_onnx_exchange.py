@@ -12,8 +12,8 @@ import numpy as np
 import onnx
 import pytest
 
-from sparkdl._typing import Array, Shape
-from sparkdl.inputs import Inputs
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn import (
     LSTM,
     MSE,

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import GELU, LSTM, MSE, Ctx, Dense, Graph, Input, Layout, Model, MultiHeadAttention, Sequential, SiLU
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.support.case_groups import within

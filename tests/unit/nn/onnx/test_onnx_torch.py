@@ -12,7 +12,7 @@ import numpy as np
 import onnx
 import pytest
 
-from sparkdl._typing import Array, Shape
+from sparkdl._base.typing import Array, Shape
 from sparkdl.nn import MSE, Ctx, Model
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.catalogue import GOLDEN

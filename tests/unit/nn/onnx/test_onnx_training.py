@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn.codec import decode_layer, encode
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.onnx import ImportedNetwork, from_onnx, to_onnx

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from sparkdl.inputs import Input, Inputs
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.nn import Dense, Embedding, Flatten, Graph, Layer, MemberMean, Node, Sequential, SoftmaxCrossEntropy, Take
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.compiled import blas, use_compiled_kernels
 from sparkdl.compiled.byte_tiles import get_int8_register_bytes
-from sparkdl.inputs import Inputs
 from sparkdl.nn import preparation
 from sparkdl.nn.operators import products
 from sparkdl.nn.operators.program import Argument, Step, Variable

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.backends.spark.serialization import from_bytes, to_bytes
 from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.errors import ModelFormatError

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Ctx, Layout, from_torchvision
 from sparkdl.nn.transforms.torchvision import is_torchvision_state_dict, map_torchvision_names

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn, optim
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import Ctx, Model
 from sparkdl.nn.gradients import Gradients
 from sparkdl.nn.summary import format_parameter_table

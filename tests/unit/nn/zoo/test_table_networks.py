@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from sparkdl import optim
-from sparkdl._typing import Array
-from sparkdl.inputs import Inputs
+from sparkdl._base.inputs import Inputs
+from sparkdl._base.typing import Array
 from sparkdl.nn import Ctx, Input, Layer, Model, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import (
     dcn_v2,

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.inputs import Input, Inputs
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.nn import zoo
 from sparkdl.nn.layer import CommunicationHooks
 from sparkdl.nn.onnx import to_onnx

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from sparkdl._typing import Array
-from sparkdl.inputs import Input, Inputs
+from sparkdl._base.inputs import Input, Inputs
+from sparkdl._base.typing import Array
 from sparkdl.nn import (
     BatchNorm,
     Container,

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl import DataSpec, TrainedModel, Training, fit
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.data import ColorJitter, Flip, RandomCrop
 from sparkdl.data.vision.augment import Augmentation
 from sparkdl.errors import ConfigError

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
+from sparkdl._base.inputs import Input, Inputs
 from sparkdl.backends.threads import LocalBackend
-from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import zoo
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.step_plan import StepPlan

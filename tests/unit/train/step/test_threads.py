@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl._typing import Array
+from sparkdl._base.typing import Array
 from sparkdl.nn import CommunicationHooks, Ctx, Model
 from sparkdl.ops.matmul import can_share_products
 from sparkdl.train.step import threads as threads_module

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from sparkdl._sql_keys import find_key_literals
+from sparkdl._base.sql_keys import find_key_literals
 from sparkdl.errors import SparkdlError, TrainingError
 
 log = logging.getLogger(__name__)

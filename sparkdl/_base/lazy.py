@@ -10,7 +10,7 @@ from collections import UserDict
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from sparkdl._text import build_attribute_error
+from sparkdl._base.text import build_attribute_error
 
 T = TypeVar("T")
 

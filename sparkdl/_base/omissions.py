@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field, fields, replace
 from typing import Any, TypeVar
 
-from sparkdl.fields import (
+from sparkdl._base.fields import (
     OverridableDefaultFloat,
     OverridableDefaultInt,
     OverridableDefaultList,

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
 
-from sparkdl._counting import use_value
+from sparkdl._base.counting import use_value
 from sparkdl.errors import Cancelled, TrainingError
 
 log = logging.getLogger(__name__)

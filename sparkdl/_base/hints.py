@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import ParamSpec, TypeVar
 
-from sparkdl._text import suggest_name
+from sparkdl._base.text import suggest_name
 from sparkdl.errors import InvalidTypeError
 
 P = ParamSpec("P")

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from sparkdl.credentials import add_site_patterns
-from sparkdl.spark_settings import read_setting
+from sparkdl._base.credentials import add_site_patterns
+from sparkdl._base.spark_settings import read_setting
 
 DISK_KEY = "spark.io.encryption.enabled"
 NETWORK_KEYS = (

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from sparkdl._base.resources import available_memory, measure_process_headroom
 from sparkdl.errors import ConfigError, SparkdlError
-from sparkdl.resources import available_memory, measure_process_headroom
 
 MIN_CHECKED_BYTES = 1 << 28  # less is never refused, which spares the measurement of free memory
 MAX_INTEGER = (1 << 63) - 1  # of any size that reaches NumPy or Arrow

@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._base.limits import MAX_FILE_PIXELS, MAX_JPEG_PIXELS
+from sparkdl._base.typing import Array
 from sparkdl.errors import DataError, InvalidValueError, require_package
-from sparkdl.limits import MAX_FILE_PIXELS, MAX_JPEG_PIXELS
 
 Size = tuple[int, int]  # height and width
 PixelRange = tuple[float, float]  # the values that become black and white

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, Field, fields, is_dataclass
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from sparkdl.codec.location import format_choices
-from sparkdl.fields import PATH, Interval
+from sparkdl._base.codec.location import format_choices
+from sparkdl._base.fields import PATH, Interval
 
 LISTS, MAPPINGS, UNIONS = (tuple, list, Sequence), (dict, Mapping), (Union, types.UnionType)
 NOUNS: dict[Any, tuple[str, str]] = {

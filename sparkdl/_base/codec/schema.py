@@ -14,8 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
-from sparkdl._text import match_name
-from sparkdl.codec.annotations import (
+from sparkdl._base.codec.annotations import (
     LISTS,
     MAPPINGS,
     UNIONS,
@@ -29,11 +28,12 @@ from sparkdl.codec.annotations import (
     split_annotated,
     split_union,
 )
-from sparkdl.codec.location import ConfigLocation, format_choices, format_value, resolve_path
-from sparkdl.defaults.omissions import copy_mark, is_omitted, list_omitted
+from sparkdl._base.codec.location import ConfigLocation, format_choices, format_value, resolve_path
+from sparkdl._base.fields import PATH, Interval
+from sparkdl._base.lazy import LazyRegistry
+from sparkdl._base.omissions import copy_mark, is_omitted, list_omitted
+from sparkdl._base.text import match_name
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import PATH, Interval
-from sparkdl.lazy import LazyRegistry
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from sparkdl._text import suggest_name
-from sparkdl.credentials import redact, redact_text
+from sparkdl._base.credentials import redact, redact_text
+from sparkdl._base.limits import MAX_CONFIG_DEPTH
+from sparkdl._base.text import suggest_name
 from sparkdl.errors import ConfigError
-from sparkdl.limits import MAX_CONFIG_DEPTH
 
 log = logging.getLogger(__name__)
 

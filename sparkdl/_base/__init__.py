@@ -1,0 +1,1 @@
+"""Helpers that every package may import. They import only each other and `sparkdl.errors`."""
