@@ -25,7 +25,7 @@ from sparkdl import nn, optim
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.strategies import DistBelief, ModelParallel, MultiSite, Strategy
-from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward
+from sparkdl.strategies.research.model_parallel.passes import MinibatchForwardBackward
 
 MNIST = ("mnist/train.parquet", "mnist/test.parquet")
 STEP_S = 0.03  # emulated compute time of a fast replica, so that four workers do not compete for cores

@@ -29,7 +29,7 @@ from sparkdl.data import Category
 from sparkdl.nn import Dense, ReLU, Sequential
 from sparkdl.optim import SGD, Adam, Optimizer
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy
-from sparkdl.strategies.model_parallel.schedule import bubble_fraction
+from sparkdl.strategies.research.model_parallel.schedule import bubble_fraction
 
 SPEC = DataSpec(features=("features",), label="label")
 WORKERS, LAYERS, ROWS, BATCH = 4, 8, 64, 128

@@ -9,14 +9,14 @@ if TYPE_CHECKING:
     from sparkdl.strategies.auto import Auto
     from sparkdl.strategies.averaging.strategy import ModelAveraging
     from sparkdl.strategies.base import Strategy
-    from sparkdl.strategies.distbelief import DistBelief
     from sparkdl.strategies.gossip.strategy import Gossip
-    from sparkdl.strategies.hogwild import Hogwild
-    from sparkdl.strategies.lbfgs.strategy import LBFGS
-    from sparkdl.strategies.model_parallel.strategy import ModelParallel
-    from sparkdl.strategies.multi_site.strategy import MultiSite
-    from sparkdl.strategies.parameter_server.strategy import ParameterServer
     from sparkdl.strategies.peer import PeerStrategy
+    from sparkdl.strategies.research.distbelief import DistBelief
+    from sparkdl.strategies.research.hogwild import Hogwild
+    from sparkdl.strategies.research.lbfgs.strategy import LBFGS
+    from sparkdl.strategies.research.model_parallel.strategy import ModelParallel
+    from sparkdl.strategies.research.multi_site.strategy import MultiSite
+    from sparkdl.strategies.research.parameter_server.strategy import ParameterServer
     from sparkdl.strategies.tree_aggregate import TreeAggregate
 
 export_lazily(__name__)

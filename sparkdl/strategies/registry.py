@@ -14,12 +14,12 @@ STRATEGIES: LazyRegistry[type[Strategy]] = LazyRegistry(
         "allreduce": AllReduce,
         "model_averaging": ModelAveraging,
         "gossip": "sparkdl.strategies.gossip.strategy:Gossip",
-        "hogwild": "sparkdl.strategies.hogwild:Hogwild",
-        "parameter_server": "sparkdl.strategies.parameter_server.strategy:ParameterServer",
-        "model_parallel": "sparkdl.strategies.model_parallel.strategy:ModelParallel",
-        "distbelief": "sparkdl.strategies.distbelief:DistBelief",
-        "multi_site": "sparkdl.strategies.multi_site.strategy:MultiSite",
-        "lbfgs": "sparkdl.strategies.lbfgs.strategy:LBFGS",
+        "hogwild": "sparkdl.strategies.research.hogwild:Hogwild",
+        "parameter_server": "sparkdl.strategies.research.parameter_server.strategy:ParameterServer",
+        "model_parallel": "sparkdl.strategies.research.model_parallel.strategy:ModelParallel",
+        "distbelief": "sparkdl.strategies.research.distbelief:DistBelief",
+        "multi_site": "sparkdl.strategies.research.multi_site.strategy:MultiSite",
+        "lbfgs": "sparkdl.strategies.research.lbfgs.strategy:LBFGS",
     }
 )
 # Further values, each with the options that it fixes.

@@ -20,7 +20,7 @@ from sparkdl import CheckpointPlan, TrainedModel, nn
 from sparkdl.errors import ConfigError
 from sparkdl.optim import SGD, Adam, Clip
 from sparkdl.strategies import ModelParallel, TreeAggregate
-from sparkdl.strategies.model_parallel.schedule import bubble_fraction
+from sparkdl.strategies.research.model_parallel.schedule import bubble_fraction
 from tests.support.reference import Array, blobs, lasting_threads
 
 pytestmark = pytest.mark.long

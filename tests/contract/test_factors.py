@@ -13,7 +13,7 @@ from sparkdl import Callback, nn
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
-from sparkdl.strategies.parameter_server.factors import (
+from sparkdl.strategies.research.parameter_server.factors import (
     GradientFactorCollector,
     LowRankGradientCodec,
     align_bounds_to_rows,

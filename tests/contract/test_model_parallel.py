@@ -21,7 +21,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
-from sparkdl.strategies.model_parallel import choice
+from sparkdl.strategies.research.model_parallel import choice
 from sparkdl.train import Metric
 from sparkdl.train.metrics import Accuracy, LogLoss, TopKAccuracy
 from tests.contract.rotation import in_rotation

@@ -7,9 +7,9 @@ import itertools
 import numpy as np
 import pytest
 
-from sparkdl.strategies.model_parallel.cuts import find_balanced_stage_boundaries
-from sparkdl.strategies.model_parallel.grid import ProcessGrid
-from sparkdl.strategies.model_parallel.schedule import (
+from sparkdl.strategies.research.model_parallel.cuts import find_balanced_stage_boundaries
+from sparkdl.strategies.research.model_parallel.grid import ProcessGrid
+from sparkdl.strategies.research.model_parallel.schedule import (
     PIPELINE_SCHEDULES,
     PipelinePass,
     bubble_fraction,

@@ -11,7 +11,7 @@ import sparkdl
 from sparkdl import nn, optim
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, DistBelief, Gossip, ModelAveraging, MultiSite, ParameterServer, TreeAggregate
-from sparkdl.strategies.multi_site.mirror import pop_significant_updates
+from sparkdl.strategies.research.multi_site.mirror import pop_significant_updates
 from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, mlp

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from sparkdl.optim import Clip
-from sparkdl.strategies.parameter_server.clocks import REMEMBERED, SynchronousShard
-from sparkdl.strategies.parameter_server.weights import AsynchronousShard, ShardState, WorkerPush
+from sparkdl.strategies.research.parameter_server.clocks import REMEMBERED, SynchronousShard
+from sparkdl.strategies.research.parameter_server.weights import AsynchronousShard, ShardState, WorkerPush
 
 
 def pushed(

@@ -13,9 +13,9 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.nn import Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
-from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
-from sparkdl.strategies.parameter_server.tables import EmbeddingServer, EmbeddingServerShard
-from sparkdl.strategies.parameter_server.weights import AsynchronousShard, Update, WorkerPush
+from sparkdl.strategies.research.parameter_server.client import TAG, Request, RequestKind
+from sparkdl.strategies.research.parameter_server.tables import EmbeddingServer, EmbeddingServerShard
+from sparkdl.strategies.research.parameter_server.weights import AsynchronousShard, Update, WorkerPush
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddingGroup, SparseEmbeddings
 from tests.support.ranks import group
 
