@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from sparkdl.api.importing.loading import from_pretrained
     from sparkdl.api.inspection.comparison import compare
     from sparkdl.api.model import TrainedModel, load
-    from sparkdl.api.training.fit import fit
-    from sparkdl.api.training.resume import CheckpointPlan
     from sparkdl.apps.forecasting.backtest import backtest
     from sparkdl.apps.forecasting.spec import TimeSeries
     from sparkdl.apps.recommendation.spec import Interactions
     from sparkdl.data.spec import DataSpec
+    from sparkdl.fitting.fit import fit
+    from sparkdl.fitting.plan.resume import CheckpointPlan
     from sparkdl.planner.planning import plan
     from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
     from sparkdl.train.callbacks.progress import Progress

@@ -38,7 +38,7 @@ from bench.deep._fast_cnn_rival import decode_rows, score_state, train_epochs
 from bench.deep.time_to_accuracy import SHORT, configure
 from bench.support.epochs import EpochRecorder
 from bench.support.report import Row, arguments, report
-from sparkdl.api.training.from_config import fit_from_config
+from sparkdl.fitting.from_config import fit_from_config
 
 ROOT = Path(__file__).resolve().parents[2]
 WORKERS = 2

@@ -28,8 +28,8 @@ import pandas as pd
 
 from bench.data.folder import require_data
 from sparkdl import Callback
-from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import load
+from sparkdl.fitting.from_config import fit_from_config
 from sparkdl.train import TrainState
 
 CONFIG = Path(__file__).resolve().parents[2] / "conf" / "cifar10-fast.toml"

@@ -38,9 +38,9 @@ from pyspark.sql import SparkSession
 
 from bench.data.folder import require_data
 from bench.lake._retail_lake import LABEL_DELAY, Lake, Truth
-from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.from_config import fit_from_config
 from sparkdl.lake import ReplayStep, RetrainResult, retrain
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.replays.scoring import FinishedRun, score_runs

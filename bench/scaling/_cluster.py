@@ -18,15 +18,15 @@ from bench.data.folder import require_data
 from bench.scaling._fits import Problem, load_clicks, load_large_table
 from bench.scaling._idle_share import compute_idle_share, read_cpu_times
 from sparkdl import Callback
-from sparkdl.api.training.dataset import Dataset, read_data
-from sparkdl.api.training.plan import FitPlan, plan_for_data
-from sparkdl.api.training.request import FitRequest, resolve_arguments
-from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.workers import describe_cluster
-from sparkdl.api.training.workload import Workload, estimate_start_s, find_frozen_parameters, measure_workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
 from sparkdl.data import ShardReader
+from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.plan.training_plan import FitPlan, plan_for_data
+from sparkdl.fitting.plan.workers import describe_cluster
+from sparkdl.fitting.plan.workload import Workload, estimate_start_s, find_frozen_parameters, measure_workload
+from sparkdl.fitting.shards.dataset import Dataset, read_data
 from sparkdl.optim.muon import Ranks
 from sparkdl.simulate.base import SimulationInputs
 from sparkdl.simulate.cluster import Cluster, ComputeTimeModel

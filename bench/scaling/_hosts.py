@@ -22,14 +22,14 @@ import numpy as np
 from bench.scaling._cluster import WITHIN_HOST, Simulation, describe_link
 from bench.scaling._idle_share import compute_idle_share, read_cpu_times
 from bench.support.throttled_hosts import DRIVER, Enter, throttled_hosts
-from sparkdl.api.training.execution import train_on_shards
-from sparkdl.api.training.plan import FitPlan
 from sparkdl.backends import ProcessBackend
 from sparkdl.backends.processes import PRELOADED
 from sparkdl.comm.chooser import AllReducer
 from sparkdl.data import Placement, ShardReader
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker import snapshots
+from sparkdl.fitting.plan.training_plan import FitPlan
+from sparkdl.fitting.run.execution import train_on_shards
 from sparkdl.simulate.cluster import Cluster
 from sparkdl.strategies import AllReduce
 

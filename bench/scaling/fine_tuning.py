@@ -49,9 +49,9 @@ from bench.scaling._cluster import BIT_S, CORES_PER_HOST, WITHIN_HOST, describe_
 from bench.scaling._fits import ROOT, Problem
 from bench.scaling._paced_daemon import WARM_UP_STEPS, Pace, draw_outputs
 from sparkdl import Callback
-from sparkdl.api.training.plan import FitPlan
-from sparkdl.api.training.workload import estimate_start_s, find_frozen_parameters
 from sparkdl.data.shards.balance import divide_by_tokens
+from sparkdl.fitting.plan.training_plan import FitPlan
+from sparkdl.fitting.plan.workload import estimate_start_s, find_frozen_parameters
 from sparkdl.nn import Ctx
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.transforms.transfer import freeze
@@ -202,7 +202,7 @@ def run_on_spark(problem: Problem, pace: Pace, cores: int, folder: Path) -> Poin
     with (
         SparkSession.builder.master(f"local[{cores}]").config(map=settings).getOrCreate() as spark,
         # Paced workers keep no activations, for which this machine would be too small.
-        patch("sparkdl.api.training.memory.MIN_CHECKED_BYTES", float("inf")),
+        patch("sparkdl.fitting.plan.memory.MIN_CHECKED_BYTES", float("inf")),
     ):
         rows = spark.read.parquet(str(folder / "rows.parquet"))
         model = sparkdl.fit(rows, problem.net, problem.spec, training={"dashboard": False}, callbacks=QUIET)

@@ -39,7 +39,7 @@ from sparkdl.errors import ConfigError
 T = TypeVar("T")
 
 UNGUARDED = 64  # exit code of a child whose main script lacks the `__main__` guard
-PRELOADED = ["sparkdl.strategies", "sparkdl.api.training.fit"]  # imported once, by the fork server
+PRELOADED = ["sparkdl.strategies", "sparkdl.fitting.fit"]  # imported once, by the fork server
 IN_FILE_BYTES = 16 << 20  # arrays of at least this size are passed as files
 RANK_DESCRIPTORS = 3  # on the driver: two pipes to the process, and its connection
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")  # BLAS thread limits

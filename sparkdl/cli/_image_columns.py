@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.credentials import redact
 from sparkdl._base.resources import is_cluster_driver
-from sparkdl.api.autoconfig.folders import open_folder
-from sparkdl.api.autoconfig.kinds import DEFAULT_ENCODER
 from sparkdl.cli.autoconfig import needs_label
 from sparkdl.data.io.image_files import LABEL
 from sparkdl.data.layouts.matching import MASK
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.guesses.folders import open_folder
+from sparkdl.fitting.guesses.kinds import DEFAULT_ENCODER
 from sparkdl.storage.filesystems import is_remote
 
 if TYPE_CHECKING:

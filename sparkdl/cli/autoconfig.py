@@ -7,10 +7,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.api.autoconfig import inference
-from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.label_detection import request_tags
-from sparkdl.api.autoconfig.selection import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config.sections import DataConfig
 from sparkdl.data import DataFiles
@@ -18,6 +14,10 @@ from sparkdl.data.names import list_unused
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import SEGMENTATION, TAGGING
+from sparkdl.fitting.guesses import inference
+from sparkdl.fitting.guesses.config import InferredConfig
+from sparkdl.fitting.guesses.label_detection import request_tags
+from sparkdl.fitting.guesses.selection import UNLABELED_TASKS, Selection
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

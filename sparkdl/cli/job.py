@@ -15,8 +15,6 @@ from sparkdl._base.text import mark_macro
 from sparkdl._base.versions import create_dataframe
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
-from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
-from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli._tracking import create_trackers, log_results
 from sparkdl.cli.saving import (
     check_model_can_be_saved,
@@ -32,6 +30,8 @@ from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE, synthetic
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
+from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
+from sparkdl.fitting.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.nn import summary
 from sparkdl.nn.bags import count_bags
 from sparkdl.nn.summary import format_parameter_table

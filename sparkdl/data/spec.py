@@ -21,11 +21,11 @@ from sparkdl._base.omissions import (
     list_omitted,
 )
 from sparkdl._base.typing import Array
+from sparkdl.data.reading import ReadingOptions
 from sparkdl.data.tabular.column_types import KINDS, kind_from_json, kind_to_json, parse_column_kind
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.vision.augment import RandomResizedCrop
-from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError
 from sparkdl.storage.upgrade import LAST_VERSION, convert_defaults_version, upgrade
 

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from pyspark.sql import SparkSession
 
 from sparkdl._base.credentials import mask_keys_in_errors
-from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, load
 from sparkdl.config.choices import names_pretrained_model
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.errors import ConfigError, ConflictError, DataError, IncompleteError
+from sparkdl.fitting.arguments.base_models import use_stored_base
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 from sparkdl.lake.registry.store import Registry

@@ -10,8 +10,8 @@ from typing_extensions import Self
 
 from sparkdl._base.text import format_suggestion
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.fit import fit
 from sparkdl.errors import InvalidTypeError
+from sparkdl.fitting.fit import fit
 from sparkdl.ml.arguments import SEED_MODULUS, initial_model_as_path
 from sparkdl.ml.params import FitParams, NetworkParams, SetParamsMixin, get_param_values
 from sparkdl.ml.summary import Stopwatch, TrainingSummary

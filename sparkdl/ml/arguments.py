@@ -14,16 +14,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl._base.codec.location import ConfigLocation
-from sparkdl.api.autoconfig.inference import infer_network
-from sparkdl.api.autoconfig.label_reading import add_detected_task, resolve_label
-from sparkdl.api.autoconfig.selection import Selection
+from sparkdl.api.importing.column_types import scales_arrays
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.sources import expand_vector_features_in_spec
-from sparkdl.api.torch.modules import import_network_and_loss
-from sparkdl.api.torch.optimizers import convert_torch_optimization
-from sparkdl.api.training.columns import scales_arrays
-from sparkdl.api.training.function_losses import is_foreign_loss
-from sparkdl.api.training.settings import FitSettings
 from sparkdl.config import apply_overrides
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
 from sparkdl.config.sections import DataConfig, TrainingConfig
@@ -35,6 +28,13 @@ from sparkdl.data.source.queries import detect_sparse_vectors
 from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.fitting.arguments.function_losses import is_foreign_loss
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.arguments.torch.modules import import_network_and_loss
+from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
+from sparkdl.fitting.guesses.inference import infer_network
+from sparkdl.fitting.guesses.label_reading import add_detected_task, resolve_label
+from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns

@@ -15,10 +15,10 @@ from typing_extensions import Self
 
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters, declare_param
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss

@@ -11,14 +11,14 @@ from sparkdl._base.codec.annotations import list_config_keys
 from sparkdl._base.codec.location import ConfigLocation
 from sparkdl._base.codec.schema import NotSerializableError
 from sparkdl._base.text import match_name
-from sparkdl.api.torch.optimizers import is_torch_optimization
-from sparkdl.api.training.function_losses import is_foreign_loss
-from sparkdl.api.training.settings import resolve_component
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import NETWORKS, SCHEMA, ModelConfig, names_pretrained_model
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import InvalidTypeError
+from sparkdl.fitting.arguments.function_losses import is_foreign_loss
+from sparkdl.fitting.arguments.settings import resolve_component
+from sparkdl.fitting.arguments.torch.optimizers import is_torch_optimization
 from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import LOSSES, decode_layer, decode_loss, encode
 from sparkdl.nn.imported import get_import_record

@@ -11,7 +11,7 @@ from pyspark.ml.regression import RegressionModel, Regressor
 
 from sparkdl._base.hints import explain_unsupported_keywords
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
+from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss

@@ -21,10 +21,10 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.fit import fit
 from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.data.source.frames import convert_frame, is_spark_frame
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.fit import fit
 from sparkdl.ml._perceptron import to_dense_form, to_sparse_form
 from sparkdl.ml.arguments import (
     build_fit_arguments,

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._base.resources import BASE_BYTES, available_cpus
 from sparkdl._base.text import format_table
 from sparkdl.api.sources import create_backend
-from sparkdl.api.training.plan import FitPlan
-from sparkdl.api.training.workload import estimate_start_s
 from sparkdl.backends.base import TaskSlots, count_hosts
 from sparkdl.config import Config, load
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.frames import ArrowStream
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.constraints import drop_conflicting_defaults
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.fitting.defaults.constraints import drop_conflicting_defaults
+from sparkdl.fitting.plan.training_plan import FitPlan
+from sparkdl.fitting.plan.workload import estimate_start_s
 from sparkdl.planner import batches as batch_planning
 from sparkdl.planner.conditions import ClusterProfile, build_cluster_profile_from_config
 from sparkdl.planner.limits import Bottleneck, find_bottlenecks

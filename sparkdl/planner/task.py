@@ -6,13 +6,6 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._base.sources import USER, Decision
-from sparkdl.api.training.base_models import use_stored_base
-from sparkdl.api.training.dataset import explain_preparation, prepare_spec, read_data
-from sparkdl.api.training.from_config import build_fit_settings
-from sparkdl.api.training.plan import FitPlan, plan_for_data
-from sparkdl.api.training.request import FitRequest, list_given_values, resolve_arguments
-from sparkdl.api.training.resume import StartingPoint
-from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
@@ -21,6 +14,13 @@ from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.arguments.base_models import use_stored_base
+from sparkdl.fitting.arguments.request import FitRequest, list_given_values, resolve_arguments
+from sparkdl.fitting.from_config import build_fit_settings
+from sparkdl.fitting.plan.resume import StartingPoint
+from sparkdl.fitting.plan.training_plan import FitPlan, plan_for_data
+from sparkdl.fitting.plan.workers import describe_cluster
+from sparkdl.fitting.shards.dataset import explain_preparation, prepare_spec, read_data
 from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import FitSpec

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from typing_extensions import Self
 
 from sparkdl.backends.base import TaskSlots
-from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.strategies._local_steps import derive_period
 from sparkdl.train import FitSpec, TrainState
+from sparkdl.train.local_steps import EXACT_BITS
 
 log = logging.getLogger(__name__)
 

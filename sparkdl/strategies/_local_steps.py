@@ -14,7 +14,6 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from sparkdl._base.typing import Array
-from sparkdl.defaults.local_steps import EXACT_BITS, is_algorithm_specified
 from sparkdl.distributed.context import WorkerContext, split_rank_state
 from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.optim import Adam, AdamW, Muon
@@ -24,6 +23,7 @@ from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, StepVector, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
+from sparkdl.train.local_steps import EXACT_BITS, is_algorithm_specified
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.weight_average import move_to_average
 

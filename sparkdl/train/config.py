@@ -26,12 +26,12 @@ from sparkdl.data import DataInfo
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation
 from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
-from sparkdl.defaults.local_steps import LocalStepPolicy
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import Model
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
 from sparkdl.optim.groups import ElementwiseOptimizer
+from sparkdl.train.local_steps import LocalStepPolicy
 from sparkdl.train.matrices import bind_to_model
 from sparkdl.train.metrics.metric_set import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings

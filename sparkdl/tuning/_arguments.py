@@ -9,14 +9,14 @@ from typing import Any, cast
 
 from sparkdl._base.typing import Label
 from sparkdl.api.filesystem import resolve_filesystem
-from sparkdl.api.training.dataset import adapt_to_columns
-from sparkdl.api.training.request import FitRequest, resolve_arguments
-from sparkdl.api.training.settings import resolve_loss
 from sparkdl.backends import LocalBackend
 from sparkdl.config.choices import ModelConfig
 from sparkdl.config.sections import TuneConfig
 from sparkdl.config.settings import get_run_options
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
+from sparkdl.fitting.arguments.settings import resolve_loss
+from sparkdl.fitting.shards.dataset import adapt_to_columns
 from sparkdl.nn.losses.contrastive import shares_negatives
 from sparkdl.samplers.evolution import Evolution
 from sparkdl.strategies import Auto, Strategy

@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any
 
 from sparkdl._base.typing import Label
-from sparkdl.api.torch.modules import Adapted, find_factory, import_network_and_loss
-from sparkdl.api.training.settings import FitSettings
 from sparkdl.data.spec import DataSpec
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.arguments.torch.modules import Adapted, find_factory, import_network_and_loss
 from sparkdl.nn.torch_types import is_torch_module
 
 

@@ -12,20 +12,20 @@ from typing import Any
 from sparkdl._base.text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
-from sparkdl.api.training.dataset import Dataset, read_data
-from sparkdl.api.training.execution import Outcome, regroup, train
-from sparkdl.api.training.plan import FitPlan, plan_training
-from sparkdl.api.training.presets import Preset
-from sparkdl.api.training.quantiles import evaluate_on_validation_rows
-from sparkdl.api.training.recipes.selection import require_support
-from sparkdl.api.training.request import FitRequest, resolve_arguments
-from sparkdl.api.training.settings import Build, FitSettings, resolve_training_options
-from sparkdl.api.training.verdict import warn_of_seen_validation_rows
 from sparkdl.data import DataInfo, Text
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.arguments.presets import Preset
+from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
+from sparkdl.fitting.arguments.settings import Build, FitSettings, resolve_training_options
+from sparkdl.fitting.plan.training_plan import FitPlan, plan_training
+from sparkdl.fitting.recipes.selection import require_support
+from sparkdl.fitting.run.execution import Outcome, regroup, train
+from sparkdl.fitting.run.quantiles import evaluate_on_validation_rows
+from sparkdl.fitting.run.verdict import warn_of_seen_validation_rows
+from sparkdl.fitting.shards.dataset import Dataset, read_data
 from sparkdl.nn import Layer
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.strategies import Strategy

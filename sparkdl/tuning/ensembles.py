@@ -12,10 +12,10 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._base.typing import Array, Shape
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.recipes.selection import require_support
 from sparkdl.data import DataInfo
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.recipes.selection import require_support
 from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import TargetScalingLoss
 from sparkdl.nn.losses.standardized import unwrap_loss

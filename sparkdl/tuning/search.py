@@ -27,13 +27,6 @@ from sparkdl._base.typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.specs import resolve_spec
-from sparkdl.api.torch.optimizers import convert_torch_optimization
-from sparkdl.api.training.base_models import identify_base_model
-from sparkdl.api.training.dataset import choose_inference
-from sparkdl.api.training.presets import Preset
-from sparkdl.api.training.request import FitRequest
-from sparkdl.api.training.resume import StartingPoint, find_starting_point
-from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
@@ -45,11 +38,18 @@ from sparkdl.config.sections import TuneConfig
 from sparkdl.config.settings import RUN, flatten_settings, get_run_options
 from sparkdl.data import DataInfo
 from sparkdl.data.io.warnings import inherit_logged_warnings, warn_once
+from sparkdl.data.reading import ReadingOptions
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.columns import Inference
-from sparkdl.defaults.reading import ReadingOptions
 from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.fitting.arguments.base_models import identify_base_model
+from sparkdl.fitting.arguments.presets import Preset
+from sparkdl.fitting.arguments.request import FitRequest
+from sparkdl.fitting.arguments.settings import Build
+from sparkdl.fitting.arguments.torch.optimizers import convert_torch_optimization
+from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.plan.resume import StartingPoint, find_starting_point
+from sparkdl.fitting.shards.dataset import choose_inference
 from sparkdl.nn import Layer
 from sparkdl.samplers import Sampler, Trial
 from sparkdl.samplers.independent import GridSearch

@@ -10,11 +10,18 @@ from typing import Any, cast
 
 from sparkdl._base.codec.location import ConfigLocation
 from sparkdl._base.typing import Label
-from sparkdl.api.torch.modules import Adapted
-from sparkdl.api.training.base_models import use_stored_base
-from sparkdl.api.training.function_losses import is_foreign_loss
-from sparkdl.api.training.presets import Preset, find_hyperparameter_preset
-from sparkdl.api.training.settings import (
+from sparkdl.config import Config, apply_overrides
+from sparkdl.config.changes import SECTIONS
+from sparkdl.config.choices import SCHEMA, ModelConfig, find_keys_defining_network, get_parameter_defaults
+from sparkdl.config.sections import TrainingConfig
+from sparkdl.config.settings import Settings, flatten_settings
+from sparkdl.data import DataInfo
+from sparkdl.data.spec import DataSpec
+from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.fitting.arguments.base_models import use_stored_base
+from sparkdl.fitting.arguments.function_losses import is_foreign_loss
+from sparkdl.fitting.arguments.presets import Preset, find_hyperparameter_preset
+from sparkdl.fitting.arguments.settings import (
     UNNAMED,
     Build,
     FitSettings,
@@ -25,14 +32,7 @@ from sparkdl.api.training.settings import (
     resolve_metrics,
     resolve_training_options,
 )
-from sparkdl.config import Config, apply_overrides
-from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import SCHEMA, ModelConfig, find_keys_defining_network, get_parameter_defaults
-from sparkdl.config.sections import TrainingConfig
-from sparkdl.config.settings import Settings, flatten_settings
-from sparkdl.data import DataInfo
-from sparkdl.data.spec import DataSpec
-from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.fitting.arguments.torch.modules import Adapted
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule

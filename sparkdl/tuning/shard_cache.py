@@ -9,14 +9,14 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, broadcast, create_backend
-from sparkdl.api.training.copies import drop_needless_spreading
-from sparkdl.api.training.dataset import add_statistics, open_examples
-from sparkdl.api.training.request import FitRequest
-from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.columns import Inference
+from sparkdl.fitting.arguments.request import FitRequest
+from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.plan.resume import StartingPoint
+from sparkdl.fitting.shards.dataset import add_statistics, open_examples
+from sparkdl.strategies.copies import drop_needless_spreading
 from sparkdl.tasks.registry import choose_task
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 from sparkdl._base.security import Security, get_security, inherit_security
 from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
-from sparkdl.api.training.execution import train_on_shards
-from sparkdl.api.training.memory import check_training_memory
-from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
+from sparkdl.fitting.plan.memory import check_training_memory
+from sparkdl.fitting.plan.resume import StartingPoint
+from sparkdl.fitting.run.execution import train_on_shards
 from sparkdl.storage.encryption import open_temporary_files
 from sparkdl.storage.files import Files
 from sparkdl.strategies import Strategy

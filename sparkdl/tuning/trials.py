@@ -18,18 +18,6 @@ from sparkdl._base.inputs import Inputs
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.dataset import Dataset, explain_preparation, inherit_reading, prepare_spec
-from sparkdl.api.training.execution import Outcome, finish
-from sparkdl.api.training.finishing import awaits_refit
-from sparkdl.api.training.networks import drop_input_layer
-from sparkdl.api.training.patterns import warn_of_unmatched_patterns
-from sparkdl.api.training.plan import FitPlan, plan_training
-from sparkdl.api.training.recipes.selection import choose_recipe
-from sparkdl.api.training.refit import refit_on_all_rows
-from sparkdl.api.training.request import FitRequest, resolve_arguments
-from sparkdl.api.training.resume import StartingPoint
-from sparkdl.api.training.settings import UNNAMED
-from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends import LocalBackend, TaskSlots
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, SCHEMA, ModelConfig
@@ -39,6 +27,18 @@ from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
+from sparkdl.fitting.arguments.settings import UNNAMED
+from sparkdl.fitting.plan.networks import drop_input_layer
+from sparkdl.fitting.plan.patterns import warn_of_unmatched_patterns
+from sparkdl.fitting.plan.resume import StartingPoint
+from sparkdl.fitting.plan.training_plan import FitPlan, plan_training
+from sparkdl.fitting.plan.workers import describe_cluster
+from sparkdl.fitting.recipes.selection import choose_recipe
+from sparkdl.fitting.run.execution import Outcome, finish
+from sparkdl.fitting.run.finishing import awaits_refit
+from sparkdl.fitting.run.refit import refit_on_all_rows
+from sparkdl.fitting.shards.dataset import Dataset, explain_preparation, inherit_reading, prepare_spec
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import SearchProblem, Trial

@@ -11,8 +11,8 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.errors import ConfigError, ModelFormatError
+from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.optim import Adam, DiLoCo
 from sparkdl.strategies import (
     AllReduce,

@@ -8,7 +8,8 @@ import statistics
 import pytest
 
 import sparkdl
-from sparkdl.defaults import local_steps, networks
+from sparkdl.fitting.defaults import networks
+from sparkdl.train import local_steps
 from tests.support import quality
 from tests.support.quality_records import FILES, LATEST, RECORDS, list_better_releases, run_program
 
@@ -43,13 +44,13 @@ def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch)
     [
         ("large_table", "sparkdl.apps.tabular.defaults.LARGE_BATCH_LR", 0.004),
         # The replicas' rates are halved instead of doubled.
-        ("model_averaging", "sparkdl.defaults.local_steps.POLICY", local_steps.POLICY._replace(max_rate_factor=0.5)),
+        ("model_averaging", "sparkdl.train.local_steps.POLICY", local_steps.POLICY._replace(max_rate_factor=0.5)),
         (
             "gossip",
-            "sparkdl.defaults.local_steps.POLICY",
+            "sparkdl.train.local_steps.POLICY",
             local_steps.POLICY._replace(min_period=1000, max_period=1000),
         ),
-        ("short_cnn", "sparkdl.defaults.networks.NETWORKS", networks.NETWORKS._replace(lr=0.002)),
+        ("short_cnn", "sparkdl.fitting.defaults.networks.NETWORKS", networks.NETWORKS._replace(lr=0.002)),
     ],
 )
 def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):

@@ -10,13 +10,13 @@ import pyarrow as pa
 
 from sparkdl import optim
 from sparkdl.api.specs import resolve_spec
-from sparkdl.api.training.dataset import read_data
-from sparkdl.api.training.plan import plan_for_data
-from sparkdl.api.training.request import resolve_arguments
-from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config.settings import flatten_settings
+from sparkdl.fitting.arguments.request import resolve_arguments
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.plan.training_plan import plan_for_data
+from sparkdl.fitting.plan.workers import describe_cluster
+from sparkdl.fitting.shards.dataset import read_data
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer
 from sparkdl.strategies._local_steps import adapt_to_replicas
 from tests.support.task_cases import CASES, ENCODER

@@ -14,13 +14,13 @@ from PIL import Image
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.__main__ import main
-from sparkdl.api.autoconfig import kinds
 from sparkdl.cli import _encoders, _engine, _image_columns
 from sparkdl.cli.commands import train
 from sparkdl.data import read_path
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
+from sparkdl.fitting.guesses import kinds
 from sparkdl.ml import PretrainedEncoder
 from tests.support.pretrained import GOLDEN
 

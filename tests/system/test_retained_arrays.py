@@ -9,8 +9,8 @@ from pyspark import SparkContext
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.api.training import sample
 from sparkdl.backends.spark.classic.backend import SparkBackend
+from sparkdl.fitting.shards import sample
 from sparkdl.ops.hadamard import RotatedInt8Matrix
 from tests.support.pretrained import GOLDEN
 from tests.support.task_cases import make_answers

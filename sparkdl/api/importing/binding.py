@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl._base.typing import Shape
-from sparkdl.api.registries import IMAGE_RULES
-from sparkdl.api.specs import expect_image_files
-from sparkdl.api.training.columns import (
+from sparkdl.api.importing.column_types import (
     Column,
     open_task_examples,
     scales_arrays,
 )
+from sparkdl.api.registries import IMAGE_RULES
+from sparkdl.api.specs import expect_image_files
 from sparkdl.data import Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.spec import DataSpec

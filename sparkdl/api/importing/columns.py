@@ -18,10 +18,10 @@ from sparkdl.api.importing.binding import (
     list_declared_shapes,
     recognize_images,
 )
+from sparkdl.api.importing.column_types import Column, describe_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe
 from sparkdl.api.registries import IMAGE_RULES
 from sparkdl.api.specs import explain_unscaled_pixels
-from sparkdl.api.training.columns import Column, describe_columns
 from sparkdl.data import DataInfo, Number, PaddedTensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.preprocess import Preprocess

@@ -41,7 +41,7 @@ def import_model(
         source = read_onnx_file(source)
         import_network: Callable[..., Any] = import_onnx_model
     else:
-        from sparkdl.api.torch.scoring import import_trained_module as import_network
+        from sparkdl.api.importing.torch_modules import import_trained_module as import_network
     given = _complete_spec(spec, features, label, ["features"] if is_torch_module(source) else [*list_inputs(source)])
     classes = given.tags if classes is None else [x.item() if isinstance(x, np.generic) else x for x in classes]
     if not classes and from_logits is not None:

@@ -12,8 +12,8 @@ import numpy as np
 from sparkdl._base.typing import Shape
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.importing.binding import describe_onnx_network
+from sparkdl.api.importing.column_types import Column
 from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
-from sparkdl.api.training.columns import Column
 from sparkdl.data import PaddedTensor
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError

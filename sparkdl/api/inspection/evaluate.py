@@ -14,7 +14,6 @@ import numpy as np
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import materialize_shards
-from sparkdl.api.training.copies import has_clusters
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
@@ -22,6 +21,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.source.opening import open_source
 from sparkdl.data.text.encoders import is_finished
 from sparkdl.errors import DataError
+from sparkdl.strategies.copies import has_clusters
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
 from sparkdl.train.metrics.function import MAX_VALUES, bind_functions, list_metrics

@@ -6,7 +6,7 @@ from sparkdl._base.omissions import apply_default, apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.holdout import fill_validation
+from sparkdl.fitting.defaults.holdout import fill_validation
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks.network_task import Defaults
 from sparkdl.train.config import Training

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from sparkdl.api.importing.column_types import describe_columns
 from sparkdl.api.sources import expand_vector_features_in_spec
-from sparkdl.api.training.columns import describe_columns
-from sparkdl.api.training.recipes.from_task import TaskRecipe
 from sparkdl.data.spec import DataSpec
+from sparkdl.fitting.recipes.from_task import TaskRecipe
 
 
 class DenoisingRecipe(TaskRecipe):

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from sparkdl.api.training.fit import fit
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.apps.forecasting.task import Forecasting, name_levels
 from sparkdl.data.source.frames import convert_frame, convert_like
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.fit import fit
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset

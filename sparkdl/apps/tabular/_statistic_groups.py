@@ -18,8 +18,6 @@ from functools import partial
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.api.training.label_sums import choose_tree_depth, read_terms
-from sparkdl.api.training.sample import read_weighted_rows
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle
 from sparkdl.data.info import get_statistics, replace_statistics
@@ -33,6 +31,8 @@ from sparkdl.data.tabular.target_statistics import (
     convert_to_inputs,
     find_known,
 )
+from sparkdl.fitting.shards.label_sums import choose_tree_depth, read_terms
+from sparkdl.fitting.shards.sample import read_weighted_rows
 
 log = logging.getLogger(__name__)
 

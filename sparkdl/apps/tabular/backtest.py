@@ -21,10 +21,6 @@ from sparkdl._base.stopping import get_stop_request
 from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training import sample
-from sparkdl.api.training.baseline import score_baseline
-from sparkdl.api.training.finishing import FinishedLoop
-from sparkdl.api.training.verdict import beats_baseline, select_scalars
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.networks import Job, Work, train_network
 from sparkdl.apps.tabular.variants import Variant
@@ -39,6 +35,10 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.base import COARSE_BINS, Feature
 from sparkdl.data.tabular.kinds.times import DAY, TimeFeatureEncoder
 from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
+from sparkdl.fitting.run.baseline import score_baseline
+from sparkdl.fitting.run.finishing import FinishedLoop
+from sparkdl.fitting.run.verdict import beats_baseline, select_scalars
+from sparkdl.fitting.shards import sample
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.interrupt import INTERRUPTED, stop_on_interrupt

@@ -10,15 +10,15 @@ from typing import Any
 
 from sparkdl._base.limits import MAX_BAGS
 from sparkdl._base.sources import CHECKPOINT, Decision, SettingSource
-from sparkdl.api.training.presets import SAVED_BAGS
-from sparkdl.api.training.recipes.base import Choice, Origin
 from sparkdl.apps.tabular.bags import Bagging
 from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
 from sparkdl.data import DataInfo
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
-from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.large_batch import MANY_ROWS
+from sparkdl.fitting.arguments.presets import SAVED_BAGS
+from sparkdl.fitting.defaults.constraints import Constraints
+from sparkdl.fitting.defaults.large_batch import MANY_ROWS
+from sparkdl.fitting.recipes.base import Choice, Origin
 from sparkdl.optim import AdamW, Muon
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec

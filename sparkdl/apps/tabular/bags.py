@@ -17,9 +17,6 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess, has_converged
-from sparkdl.api.training.shrinkage import shrink_and_assess
-from sparkdl.api.training.verdict import add_verdict, warn_of_seen_validation_rows
 from sparkdl.apps.tabular.backtest import StartedBacktest, add_later_metrics, start_backtest
 from sparkdl.apps.tabular.best import FOLDS, train_best_networks
 from sparkdl.apps.tabular.folds import Rows, collect_rows
@@ -30,7 +27,10 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
-from sparkdl.defaults.columns import is_large_table
+from sparkdl.fitting.defaults.columns import is_large_table
+from sparkdl.fitting.run.finishing import FinishedLoop, Finisher, assess, has_converged
+from sparkdl.fitting.run.shrinkage import shrink_and_assess
+from sparkdl.fitting.run.verdict import add_verdict, warn_of_seen_validation_rows
 from sparkdl.nn.bags import join_bags, name_bag_parameter
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.callbacks.base import Callbacks

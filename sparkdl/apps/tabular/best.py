@@ -16,13 +16,13 @@ from itertools import compress, product
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.api.training.finishing import FinishedLoop
-from sparkdl.api.training.sample import space_evenly
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.network_files import TrainedNetwork
 from sparkdl.apps.tabular.networks import Job, NetworkTrainer, copy_epoch_selectors
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.data.shards.reader import take_rows
+from sparkdl.fitting.run.finishing import FinishedLoop
+from sparkdl.fitting.shards.sample import space_evenly
 from sparkdl.train import MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction
 

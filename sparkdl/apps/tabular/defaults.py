@@ -13,10 +13,10 @@ from sparkdl.data import DataInfo, Number, Time
 from sparkdl.data.info import get_statistics
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.defaults import large_batch
-from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.holdout import fill_validation
-from sparkdl.defaults.large_batch import MANY_ROWS, MIN_LAST_BATCH, BatchRule, scale_bag_rates
+from sparkdl.fitting.defaults import large_batch
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.defaults.holdout import fill_validation
+from sparkdl.fitting.defaults.large_batch import MANY_ROWS, MIN_LAST_BATCH, BatchRule, scale_bag_rates
 from sparkdl.nn import Loss, MemberMean, Model, SoftmaxCrossEntropy
 from sparkdl.nn.losses.standardized import unwrap_loss
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp

@@ -18,9 +18,6 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl._base.typing import Array
-from sparkdl.api.training.finishing import FinishedLoop
-from sparkdl.api.training.in_memory import Stop, initialize_network, train_in_memory
-from sparkdl.api.training.sample import space_evenly
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.apps.tabular.variants import Variant
@@ -29,6 +26,9 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import ShardHandle
 from sparkdl.data.shards.reader import Batch, take_rows
 from sparkdl.errors import TrainingError
+from sparkdl.fitting.run.finishing import FinishedLoop
+from sparkdl.fitting.run.in_memory import Stop, initialize_network, train_in_memory
+from sparkdl.fitting.shards.sample import space_evenly
 from sparkdl.train import FitSpec, MetricSet, TrainState
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
 from sparkdl.train.divided_muon import divide_orthogonalization

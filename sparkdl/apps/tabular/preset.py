@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from sparkdl._base.typing import Shape
-from sparkdl.api.training.presets import SAVED_SIZES, Preset, map_layer_types_to_config_keys
 from sparkdl.apps.tabular import defaults as tabular_defaults
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.components import FitComponents
+from sparkdl.fitting.arguments.presets import SAVED_SIZES, Preset, map_layer_types_to_config_keys
+from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.nn import Layer
 from sparkdl.nn.zoo import tabular
 

@@ -8,18 +8,18 @@ from typing import Any
 
 from sparkdl._base.sources import STORED_MODEL, Decision, SettingSource
 from sparkdl.api.sources import expand_vector_features_in_spec
-from sparkdl.api.training.presets import SAVED_BAGS
-from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
-from sparkdl.api.training.recipes.inputs import INPUT_RECIPES, choose_input_recipe
 from sparkdl.apps.tabular import defaults
 from sparkdl.apps.tabular.bagging import BaggingRules
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.constraints import Constraints
-from sparkdl.defaults.large_batch import BatchRule
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.presets import SAVED_BAGS
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.defaults.constraints import Constraints
+from sparkdl.fitting.defaults.large_batch import BatchRule
+from sparkdl.fitting.recipes.base import Choice, Origin, Recipe, varies_loss
+from sparkdl.fitting.recipes.inputs import INPUT_RECIPES, choose_input_recipe
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim.rule import Rule

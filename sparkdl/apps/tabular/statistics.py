@@ -15,9 +15,6 @@ import pyarrow.compute as pc
 from sparkdl._base import limits
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.typing import Array
-from sparkdl.api.training.label_sums import Baseline, sum_labels
-from sparkdl.api.training.sample import read_weighted_rows
-from sparkdl.api.training.target_statistics import MAX_KEYS, get_value_counts
 from sparkdl.apps.tabular._statistic_groups import (
     FEW_ROWS,
     MIN_TOTAL_GAIN,
@@ -30,7 +27,10 @@ from sparkdl.data.tabular.encoder import TableEncoder, measure_vocabularies
 from sparkdl.data.tabular.target_statistics import Targets, TargetStatistics
 from sparkdl.data.tabular.time_keys import TimeKey, list_time_keys
 from sparkdl.data.tabular.vocabulary import Vocabulary
-from sparkdl.defaults.columns import is_large_table
+from sparkdl.fitting.defaults.columns import is_large_table
+from sparkdl.fitting.shards.label_sums import Baseline, sum_labels
+from sparkdl.fitting.shards.sample import read_weighted_rows
+from sparkdl.fitting.shards.target_statistics import MAX_KEYS, get_value_counts
 
 MANY_VALUES = 100
 MAX_VALUE_BYTES = 64  # mean length of a column's strings

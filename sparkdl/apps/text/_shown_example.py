@@ -10,10 +10,10 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._base.inputs import BAG_ENTRY
 from sparkdl._base.typing import Array
-from sparkdl.api.training.sample import read_first_rows
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Chat, DataInfo, Text
 from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.fitting.shards.sample import read_first_rows
 from sparkdl.train import FitSpec
 
 CHAT_ROWS = 16  # of which the first that is not too long is shown

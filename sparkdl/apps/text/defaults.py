@@ -11,9 +11,9 @@ from sparkdl.data import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
-from sparkdl.defaults import large_batch
-from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.large_batch import (
+from sparkdl.fitting.defaults import large_batch
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.defaults.large_batch import (
     BAG_BATCH,
     BAGS,
     MAX_BAG_GROWTH,

@@ -15,11 +15,11 @@ from typing import ClassVar
 
 from sparkdl._base.omissions import apply_default
 from sparkdl._base.sources import Decision, SettingSource
-from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.apps.text.finetuning_defaults import Rates, build_finetuning_schedule, choose_finetuning_lr
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
-from sparkdl.defaults.large_batch import set_batch_size
+from sparkdl.fitting.defaults.large_batch import set_batch_size
+from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim import Muon
 from sparkdl.train import FitSpec

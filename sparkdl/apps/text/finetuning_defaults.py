@@ -8,7 +8,7 @@ from typing import NamedTuple
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import SettingSource
 from sparkdl.data import DataInfo
-from sparkdl.defaults.components import FitComponents
+from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.nn import Layer
 from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer

@@ -12,7 +12,6 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._base.inputs import Inputs
 from sparkdl._base.typing import Shape
-from sparkdl.api.autoconfig.features import is_pair_model
 from sparkdl.api.inference.open_columns import DEFAULT_FEATURES, PAIR
 from sparkdl.api.model import TrainedModel
 from sparkdl.apps.text.generation import GENERATION
@@ -30,6 +29,7 @@ from sparkdl.data.text.encoders import (
     load_encoders,
 )
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.guesses.features import is_pair_model
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.transforms.features import find_linear_head

@@ -9,8 +9,6 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._base.text import format_names
-from sparkdl.api.autoconfig.features import FIRST_TEXT
-from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
 from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, is_one_text, is_pair
 from sparkdl.api.inference.open_columns import PAIR
 from sparkdl.api.model import TrainedModel
@@ -27,6 +25,8 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import holds_messages
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
+from sparkdl.fitting.guesses.features import FIRST_TEXT
+from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 
 SAMPLE_ROWS = 100
 

@@ -7,8 +7,6 @@ from typing import Any
 
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.typing import Array
-from sparkdl.api.training.recipes.base import Recipe
-from sparkdl.api.training.recipes.inputs import InputRecipe
 from sparkdl.apps.tabular.recipes import DefaultRecipe
 from sparkdl.apps.text import defaults, finetune, finetuning_defaults, networks
 from sparkdl.apps.text.finetuning_defaults import fill_finetuning_defaults
@@ -21,10 +19,12 @@ from sparkdl.data.text.encoders import (
     list_finetuned_encoders,
     list_pretrained_features,
 )
-from sparkdl.defaults import large_batch
-from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.large_batch import BatchRule
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.defaults import large_batch
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.defaults.large_batch import BatchRule
+from sparkdl.fitting.recipes.base import Recipe
+from sparkdl.fitting.recipes.inputs import InputRecipe
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec, TrainState

@@ -19,9 +19,6 @@ from sparkdl._base.sources import Decision, SettingSource
 from sparkdl._base.typing import Array
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.finishing import FinishedLoop, Finisher
-from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
-from sparkdl.api.training.verdict import INT8_MARGIN, add_verdict, beats_baseline
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.apps.text.finetuning_defaults import Rates, fill_finetuning_defaults
 from sparkdl.apps.text.generation import GENERATION, find_decoder, get_chat_kind, get_mean_tokens
@@ -34,9 +31,12 @@ from sparkdl.data.shards.shard import Shard
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
-from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.constraints import Constraints
 from sparkdl.errors import DataError
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.defaults.constraints import Constraints
+from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
+from sparkdl.fitting.run.finishing import FinishedLoop, Finisher
+from sparkdl.fitting.run.verdict import INT8_MARGIN, add_verdict, beats_baseline
 from sparkdl.nn.layers.packed_transformer import CHUNK_TOKENS
 from sparkdl.nn.transforms.transfer import refreeze
 from sparkdl.ops.int8 import has_int8_kernel

@@ -9,9 +9,6 @@ from typing import Any, NamedTuple
 
 from sparkdl._base.omissions import apply_defaults
 from sparkdl._base.sources import SettingSource
-from sparkdl.api.training.hints import ColumnHints
-from sparkdl.api.training.presets import Preset
-from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.apps.text import finetuning_defaults
 from sparkdl.apps.text._shown_example import format_training_row
 from sparkdl.apps.text.few_updates import AdapterRecipe
@@ -26,8 +23,11 @@ from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
-from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.holdout import fill_validation
+from sparkdl.fitting.arguments.hints import ColumnHints
+from sparkdl.fitting.arguments.presets import Preset
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.defaults.holdout import fill_validation
+from sparkdl.fitting.recipes.base import Origin, Recipe
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import FitSpec

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from sparkdl.api.training.recipes.base import Origin
 from sparkdl.apps.tabular.recipes import DefaultRecipe
 from sparkdl.apps.text import defaults as text_defaults
 from sparkdl.apps.text.finetuning_defaults import fill_finetuning_defaults
@@ -15,7 +14,8 @@ from sparkdl.apps.text.networks import (
 )
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
-from sparkdl.defaults.components import FitComponents
+from sparkdl.fitting.defaults.components import FitComponents
+from sparkdl.fitting.recipes.base import Origin
 
 
 class _ShallowRecipe(DefaultRecipe):

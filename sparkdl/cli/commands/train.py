@@ -22,12 +22,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from sparkdl._base.text import match_name
-from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.inference import infer_config
-from sparkdl.api.autoconfig.selection import SPLIT_KEYS, Selection
-from sparkdl.api.autoconfig.stored import read_resumed_settings, read_stored_spec
-from sparkdl.api.training.base_models import identify_base_model, use_stored_base
-from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
@@ -47,6 +41,12 @@ from sparkdl.data.io.image_files import LABEL
 from sparkdl.data.spec import SCALING, DataSpec, add_guesses
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import declare_model_columns
+from sparkdl.fitting.arguments.base_models import identify_base_model, use_stored_base
+from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
+from sparkdl.fitting.guesses.config import InferredConfig
+from sparkdl.fitting.guesses.inference import infer_config
+from sparkdl.fitting.guesses.selection import SPLIT_KEYS, Selection
+from sparkdl.fitting.guesses.stored import read_resumed_settings, read_stored_spec
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 from sparkdl.tasks.registry import choose_task, takes_values

@@ -9,8 +9,8 @@ from typing import Any
 from sparkdl.api.model import TrainedModel
 from sparkdl.config import Config
 from sparkdl.config.stored import complete_stored_config, to_stored_form
-from sparkdl.defaults import networks
 from sparkdl.defaults.resolved import Setting
+from sparkdl.fitting.defaults import networks
 from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.warm_start import has_architecture_changed, has_effort_changed
 from sparkdl.lake.validation.distribution import NumericHistogram

@@ -19,9 +19,9 @@ from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.config.load import convert_argument_to_config
 from sparkdl.data.text.encoders import list_finetuned_encoders, list_pretrained_features
-from sparkdl.defaults import networks
-from sparkdl.defaults.constraints import name_length_setting
-from sparkdl.defaults.large_batch import BAGS
+from sparkdl.fitting.defaults import networks
+from sparkdl.fitting.defaults.constraints import name_length_setting
+from sparkdl.fitting.defaults.large_batch import BAGS
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.train.config import Training
 

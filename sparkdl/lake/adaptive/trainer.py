@@ -17,11 +17,11 @@ import numpy as np
 
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.hints import ColumnHints
-from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.hints import ColumnHints
+from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
 from sparkdl.lake.adaptive.novelty import Novelty, find_novelty

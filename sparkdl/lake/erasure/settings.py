@@ -8,11 +8,11 @@ from dataclasses import fields
 from typing import Any
 
 from sparkdl._base.text import format_suggestion
-from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.config.choices import allow_model_function_import
 from sparkdl.config.stored import complete_stored_config, to_stored_form
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.base_models import use_stored_base
 from sparkdl.lake.registry.version import Version
 from sparkdl.storage.upgrade import upgrade
 from sparkdl.tasks.registry import HISTORY_TASKS

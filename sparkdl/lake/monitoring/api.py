@@ -10,11 +10,11 @@ from pyspark.sql import SparkSession
 
 from sparkdl._base.credentials import mask_keys_in_errors, redact
 from sparkdl.api.model import load as load_model
-from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import LakeConfig, MonitorConfig
 from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError, ConflictError, DataError
+from sparkdl.fitting.arguments.base_models import use_stored_base
 from sparkdl.lake.api import parse_partition_argument
 from sparkdl.lake.monitoring.result import MonitorResult
 from sparkdl.lake.monitoring.rows import ListedSource

@@ -8,7 +8,7 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.baseline import find_constant_outputs
+from sparkdl.fitting.run.baseline import find_constant_outputs
 
 
 def describe_baseline(model: TrainedModel) -> list[float] | None:

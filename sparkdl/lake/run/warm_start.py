@@ -14,9 +14,6 @@ from sparkdl._base.credentials import redact
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.stopping import get_stop_request
 from sparkdl.api.model import TrainedModel, load, parse_data_info
-from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
-from sparkdl.api.training.resume import CheckpointPlan
-from sparkdl.api.training.target_statistics import count_new_rows
 from sparkdl.config import Config, to_dict
 from sparkdl.config.sections import DataConfig
 from sparkdl.config.stored import complete_stored_config, to_stored_form
@@ -24,6 +21,9 @@ from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
 from sparkdl.data.text.encoders import EncoderLoadError
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.fitting.from_config import build_checkpoint_config, fit_from_config
+from sparkdl.fitting.plan.resume import CheckpointPlan
+from sparkdl.fitting.shards.target_statistics import count_new_rows
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import sample_partitions
 from sparkdl.lake.partitions.window import TrainingWindow

@@ -20,7 +20,6 @@ from sparkdl.comm.compress.stochastic import ScatteredQSGD
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.core import model_averaging, ring_allreduce
-from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import (
     CompressedGradientReducer,
@@ -38,6 +37,7 @@ from sparkdl.strategies.averaging.rounds import (
     compute_mean_learning_rate,
 )
 from sparkdl.train import StepStats
+from sparkdl.train.local_steps import EXACT_BITS
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.weight_average import select_average, without_average

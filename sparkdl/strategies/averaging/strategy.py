@@ -17,7 +17,6 @@ from sparkdl._base.omissions import allow_omitting, declare_omitted_names
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.topology import RankPlacement
-from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import check_algorithm_suits_hosts, check_allreduce_algorithm_name
 from sparkdl.optim import Average, Elastic, Optimizer, OuterOptimizer
@@ -42,6 +41,7 @@ from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
 from sparkdl.train import FitSpec, TrainingLoop
+from sparkdl.train.local_steps import EXACT_BITS
 
 log = logging.getLogger(__name__)
 

@@ -21,10 +21,10 @@ from sparkdl.comm.gossip.exchange import Mixer
 from sparkdl.comm.gossip.mixing import measure_distance_from_mean
 from sparkdl.comm.transport.base import wait_for_all
 from sparkdl.core.gossip import Peers
-from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies._local_steps import adapt_to_replicas
 from sparkdl.train import StepStats
+from sparkdl.train.local_steps import EXACT_BITS
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.weight_average import refresh_lag, select_average, without_average

@@ -25,7 +25,6 @@ from sparkdl.comm.gossip.pairwise import BipartitePairing
 from sparkdl.comm.gossip.weights import check_topology, mixing_matrix
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.core import gossip as core
-from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import export_compressor_states, restore_compressor_states
@@ -41,6 +40,7 @@ from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, StepStats, TrainState
+from sparkdl.train.local_steps import EXACT_BITS
 from sparkdl.train.sparse.exchange import StepGradient
 
 LOOK_AHEAD = 64  # steps of a changing topology that are checked before the launch

@@ -12,11 +12,11 @@ import pytest
 
 import sparkdl
 from sparkdl import Callback, EarlyStopping
-from sparkdl.api.training import refit
 from sparkdl.apps.tabular import backtest, bags
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.stats import time_split
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.run import refit
 from sparkdl.train import TimeBudget
 from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.tuning import search
@@ -104,7 +104,7 @@ def test_onnx_marks_later_rows_from_the_trend_of_its_sidecar(model, tmp_path):
 @pytest.mark.parametrize("is_marked", [False, True])
 def test_a_bare_file_of_weights_is_fine_tuned_with_the_inputs_that_it_has(is_marked, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("sparkdl.api.training.later_rows.MIN_ROWS", 0 if is_marked else np.inf)
+        patch.setattr("sparkdl.fitting.shards.later_rows.MIN_ROWS", 0 if is_marked else np.inf)
         fit(epochs=1).save(tmp_path / "model")
     tuned = fit(weights=tmp_path / "model" / "weights.safetensors", epochs=1)
     assert (find_ordering_time(tuned.data) is not None) == is_marked

@@ -8,10 +8,10 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim
-from sparkdl.api.training import execution
-from sparkdl.api.training import precision as choice
 from sparkdl.compiled import kernel_status, use_compiled_kernels
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.plan import precision as choice
+from sparkdl.fitting.run import execution
 from sparkdl.ops.matmul import matmul
 from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
 from tests.support.amx import use_amx

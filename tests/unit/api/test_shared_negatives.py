@@ -15,13 +15,13 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, config, nn
 from sparkdl._base.omissions import is_omitted
-from sparkdl.api.training.dataset import read_data
-from sparkdl.api.training.plan import plan_training
-from sparkdl.api.training.request import resolve_arguments
-from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.workers import choose_workers, describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.request import resolve_arguments
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.plan.training_plan import plan_training
+from sparkdl.fitting.plan.workers import choose_workers, describe_cluster
+from sparkdl.fitting.shards.dataset import read_data
 from sparkdl.strategies import AllReduce
 from tests.support.pretrained import GOLDEN, WORDS
 
@@ -187,7 +187,7 @@ def test_some_settings_keep_fixed_groups(options):
 def test_a_stored_model_and_a_checkpoint_keep_their_groups(group_size, tmp_path):
     options = {"loss": {"name": "in_batch_contrastive", "scale": 10}}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sparkdl.api.training.request.can_share_negatives", lambda *_: group_size is None)
+        patch.setattr("sparkdl.fitting.arguments.request.can_share_negatives", lambda *_: group_size is None)
         first = train(checkpoints=tmp_path / "checkpoints", **options)
         whole = train(training={"epochs": 2}, **options)
     first.save(tmp_path / "model")

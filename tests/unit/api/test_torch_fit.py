@@ -25,10 +25,10 @@ from torch.nn import functional as F  # noqa: E402
 
 import sparkdl  # noqa: E402
 from sparkdl import DataSpec, nn, optim  # noqa: E402
-from sparkdl.api.training.from_config import fit_from_config  # noqa: E402
 from sparkdl.config import from_dict  # noqa: E402
 from sparkdl.data import Tensor  # noqa: E402
 from sparkdl.errors import ConfigError, DataError  # noqa: E402
+from sparkdl.fitting.from_config import fit_from_config  # noqa: E402
 from sparkdl.lake.registry.store import Registry  # noqa: E402
 from sparkdl.nn.containers.operator_graph import OperatorGraph  # noqa: E402
 from sparkdl.storage.files import LocalFiles  # noqa: E402

@@ -261,7 +261,7 @@ def test_state_that_a_loss_reads_is_verified_too():
 
 
 def test_probing_a_loss_takes_no_memory_in_proportion_to_the_vocabulary():
-    from sparkdl.api.training.function_losses import _convert_for_outputs
+    from sparkdl.fitting.arguments.function_losses import _convert_for_outputs
     from sparkdl.nn.losses.probing import Targets
 
     def loss(logits, labels):

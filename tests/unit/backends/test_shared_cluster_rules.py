@@ -11,7 +11,6 @@ import pytest
 
 import sparkdl
 from sparkdl._base.versions import create_dataframe
-from sparkdl.api.training.workload import Workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.backends.spark import base, broadcast
 from sparkdl.backends.spark.allocation import read_resource_slots
@@ -20,6 +19,7 @@ from sparkdl.backends.spark.partial_sums import fill_gaps, find_gaps, plan_empty
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.distributed.driver.coordinator import Coordinator
 from sparkdl.errors import TrainingError
+from sparkdl.fitting.plan.workload import Workload
 from sparkdl.simulate.cluster import Cluster
 from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.spark import waits

@@ -25,7 +25,7 @@ WINE = sparkdl.DataSpec(features=("alcohol", "hue"), label="cultivar", standardi
 def board(monkeypatch: pytest.MonkeyPatch) -> DashboardRegistry:
     """Replace the process-wide dashboard with a fresh one."""
     board = DashboardRegistry()
-    monkeypatch.setattr("sparkdl.api.training.display.board", board)
+    monkeypatch.setattr("sparkdl.fitting.run.display.board", board)
     return board
 
 

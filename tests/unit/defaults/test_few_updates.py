@@ -11,13 +11,13 @@ import pytest
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.api.specs import resolve_spec
-from sparkdl.api.training.dataset import read_data
-from sparkdl.api.training.plan import plan_for_data
-from sparkdl.api.training.request import resolve_arguments
-from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.workers import describe_cluster
 from sparkdl.apps.text.few_updates import AdapterRecipe
 from sparkdl.backends.base import TaskSlots
+from sparkdl.fitting.arguments.request import resolve_arguments
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.plan.training_plan import plan_for_data
+from sparkdl.fitting.plan.workers import describe_cluster
+from sparkdl.fitting.shards.dataset import read_data
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.optim import AdamW, Muon

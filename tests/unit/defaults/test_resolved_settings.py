@@ -15,8 +15,8 @@ from sparkdl.__main__ import main
 from sparkdl._base.versions import tomllib
 from sparkdl.config import from_dict
 from sparkdl.config.choices import ModelConfig
-from sparkdl.defaults import large_batch
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.defaults import large_batch
 from sparkdl.strategies import ModelAveraging
 from tests.support.task_cases import CASES
 
@@ -89,7 +89,7 @@ def test_fine_tuning_credits_the_stored_model(model, tmp_path):
 def test_a_derived_period_is_the_one_that_the_workers_used():
     trained = sparkdl.fit(FEW, "mlp", SPEC, training=SHORT, strategy="model_averaging", workers=2)
     period = trained.settings["strategy.period"]
-    assert (period.value, period.module) == (trained.history["period"][-1], "sparkdl.defaults.local_steps")
+    assert (period.value, period.module) == (trained.history["period"][-1], "sparkdl.train.local_steps")
     rates = {"table_embedding_0/side/E": pytest.approx(2 * 2**0.5), "*/E": 2}
     assert trained.settings["optimizer.rates"] == (rates, *period[1:])
 

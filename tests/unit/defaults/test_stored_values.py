@@ -7,9 +7,10 @@ import pytest
 
 import sparkdl
 from sparkdl.apps.tabular.variants import Variant
-from sparkdl.defaults import local_steps, networks
-from sparkdl.defaults.reading import ReadingOptions
+from sparkdl.data.reading import ReadingOptions
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.defaults import networks
+from sparkdl.train import local_steps
 from tests.support.defaults import patch_default, patch_options
 from tests.support.task_cases import CASES
 
@@ -44,7 +45,7 @@ def change_the_rules(monkeypatch):
     }
     for name, value in constants.items():
         monkeypatch.setattr(f"sparkdl.{name}", value)
-    monkeypatch.setattr("sparkdl.defaults.holdout.fill_validation.__defaults__", (0.4,))
+    monkeypatch.setattr("sparkdl.fitting.defaults.holdout.fill_validation.__defaults__", (0.4,))
     patch_default(monkeypatch, networks, "NETWORKS", lr=0.1, batch_factor=5, max_epochs=1, min_validated_rows=10)
     patch_default(monkeypatch, local_steps, "POLICY", min_period=5, max_rate_factor=1.0)
     patch_options(monkeypatch, ReadingOptions, stratifies_split=False)

@@ -10,11 +10,11 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.api.training import memory
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark import broadcast
 from sparkdl.backends.spark.serialization import to_bytes
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.fitting.plan import memory
 from sparkdl.nn import generation
 from sparkdl.pretrained import loading
 from sparkdl.serve.models import load_version

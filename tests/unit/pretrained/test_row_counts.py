@@ -13,9 +13,9 @@ import sparkdl
 from sparkdl import DataSpec, pretrained
 from sparkdl._base import counting as _counting
 from sparkdl._base.counting import RowCounter, add_rows, show_count
-from sparkdl.api.training import dataset
-from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.apps.text import finetune
+from sparkdl.fitting.run.display import FitProgressDisplay
+from sparkdl.fitting.shards import dataset
 from sparkdl.train.callbacks import progress
 from tests.support.pretrained import GOLDEN
 

@@ -11,9 +11,9 @@ import pytest
 
 import sparkdl
 from sparkdl import lake, tuning
-from sparkdl.api.training.base_models import use_stored_base
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.arguments.base_models import use_stored_base
 from tests.support import released_registries
 from tests.support.commands import require_success
 from tests.support.released_registries import KINDS, PRETRAINED, configure, make_rows

@@ -193,9 +193,9 @@ ENTRY_POINTS_OF_APPS = {
 }
 REGISTRIES = {
     "sparkdl/tasks/registry.py",
-    "sparkdl/api/training/presets.py",
-    "sparkdl/api/training/recipes/inputs.py",
-    "sparkdl/api/training/recipes/selection.py",
+    "sparkdl/fitting/arguments/presets.py",
+    "sparkdl/fitting/recipes/inputs.py",
+    "sparkdl/fitting/recipes/selection.py",
 }
 # The applications that another one builds on.
 APPS_MAY_IMPORT = {"text": {"tabular"}}
@@ -321,7 +321,7 @@ def test_imports_go_downward_only(name: str) -> None:
         ("sparkdl/strategies/x.py", "from sparkdl.backends.base import Backend", False),
         ("sparkdl/strategies/x.py", "from sparkdl.backends.spark.classic.backend import SparkBackend", True),
         ("sparkdl/train/loop.py", "from sparkdl.strategies import Strategy", True),
-        ("sparkdl/api/training/plan.py", "from sparkdl.apps.tabular.bags import Bagging", True),
+        ("sparkdl/fitting/plan/training_plan.py", "from sparkdl.apps.tabular.bags import Bagging", True),
         ("sparkdl/apps/text/x.py", "from sparkdl.apps.tabular.recipes import DefaultRecipe", False),
         ("sparkdl/apps/tabular/x.py", "from sparkdl.apps.text.inputs import TextInputs", True),
         ("sparkdl/ml/_forecaster.py", "from sparkdl.apps.forecasting.spec import TimeSeries", False),

@@ -21,14 +21,14 @@ pytestmark = pytest.mark.long
 SETUP_BRANCHES = Counter(
     {
         # They match the user's arguments with a task, its network and its recipe.
-        "api/training/recipes/selection.py": 1,
-        "api/training/request.py": 1,
+        "fitting/recipes/selection.py": 1,
+        "fitting/arguments/request.py": 1,
         "config/load.py": 2,
         "ml/arguments.py": 1,
         "tuning/settings.py": 1,
         # They read what the label columns of a task without a label hold.
-        "api/torch/modules.py": 1,
-        "api/training/recipes/base.py": 1,
+        "fitting/arguments/torch/modules.py": 1,
+        "fitting/recipes/base.py": 1,
         "data/schema.py": 1,
         "data/shards/pack.py": 1,
     }

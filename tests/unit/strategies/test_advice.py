@@ -8,10 +8,10 @@ import pytest
 
 from sparkdl import Training, optim
 from sparkdl.backends import TaskSlots
-from sparkdl.defaults.local_steps import LocalStepPolicy
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies._advice import TIMED_STEPS, CommunicationMonitor, JobOverheadMonitor, advise_on_local_steps
 from sparkdl.train import TrainState
+from sparkdl.train.local_steps import LocalStepPolicy
 from sparkdl.train.profiling.usage import ResourceUsageByRank
 
 

@@ -7,13 +7,13 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl.api.training.dataset import read_data
-from sparkdl.api.training.plan import plan_for_data
-from sparkdl.api.training.request import resolve_arguments
-from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.workers import describe_cluster
 from sparkdl.apps.recommendation.task import Recommendation
 from sparkdl.backends.base import TaskSlots
+from sparkdl.fitting.arguments.request import resolve_arguments
+from sparkdl.fitting.arguments.settings import FitSettings
+from sparkdl.fitting.plan.training_plan import plan_for_data
+from sparkdl.fitting.plan.workers import describe_cluster
+from sparkdl.fitting.shards.dataset import read_data
 from sparkdl.nn.layers import next_item
 
 pytestmark = pytest.mark.usefixtures("one_core")

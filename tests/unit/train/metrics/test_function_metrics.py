@@ -11,8 +11,8 @@ from sklearn import metrics as sk
 
 import sparkdl
 from sparkdl import nn, strategies, tuning
-from sparkdl.api.training import sample
 from sparkdl.errors import ConfigError
+from sparkdl.fitting.shards import sample
 from sparkdl.train.metrics import function
 from sparkdl.train.metrics.regression import RowAveragedMetric
 

@@ -1,0 +1,67 @@
+"""Importing a trained PyTorch module for its feature columns, without labels. This module needs PyTorch."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from sparkdl.api.importing.binding import take_channels_last
+from sparkdl.api.importing.column_types import Column
+from sparkdl.api.importing.columns import SHAPE_REMEDY, Network, describe_features
+from sparkdl.api.importing.torch_arguments import import_module
+from sparkdl.data.spec import DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.nn.operators.program import REFERENCE
+from sparkdl.nn.torch.capture import UnsupportedModuleError
+from sparkdl.nn.torch.modules import copy_module
+from sparkdl.nn.torch.scoring import follow_predict_step, guess_input, prepare_module, verify_predictions
+
+log = logging.getLogger(__name__)
+
+
+def import_trained_module(
+    module: Any, spec: DataSpec, example: Any, output: str | int | None
+) -> tuple[Network, DataSpec, list[Column]]:
+    """Import a trained PyTorch module, and return the network, the completed spec and the feature columns.
+
+    Raise ValueError if the module cannot be imported.
+    """
+    is_alike = len(spec.features) == 1 or "input_ids" in (*spec.features, *spec.arguments)
+    guess = guess_input(module) if is_alike else None
+    spec, features = describe_features(spec, example, dict.fromkeys(spec.features, guess) if guess else {})
+    is_guessed = example is None and spec.shape is None and len(spec.columns) < len(features)
+    try:
+        try:
+            network = _import_network(module, spec, features, output, allows_training=True)
+        except (ValueError, NotImplementedError):  # the cause may lie in training, as with auxiliary outputs
+            network = _import_network(module, spec, features, output, allows_training=False)
+    except ValueError as error:
+        if not is_guessed or isinstance(error, UnsupportedModuleError):
+            raise
+        raise ConfigError(
+            f"The module does not take the shapes assumed for its features. {SHAPE_REMEDY} {error}"
+        ) from error
+    if is_guessed and network.graph.has_varying_outputs:
+        raise ConfigError(f"The module does not show whether its features are single values or lists. {SHAPE_REMEDY}")
+    casts = {step.args[0] for step in network.graph.steps if step.operator == "to" and step.args[1] == "int64"}
+    if is_guessed and any(x.dtype == "float" and REFERENCE + x.name in casts for x in network.graph.inputs):
+        log.warning("the module's integer inputs are read as floats, which rounds those above 2**24. Pass example=...")
+    return network, replace(spec, dtype="float64") if network.sample.dtype == "float64" else spec, features
+
+
+def _import_network(
+    module: Any, spec: DataSpec, features: Sequence[Column], output: str | int | None, *, allows_training: bool
+) -> Network:
+    with prepare_module(follow_predict_step(module, spec), output, allows_training=allows_training) as prepared:
+        imported, _ = import_module(prepared, spec.for_scoring(), features, (), None)
+        sample = verify_predictions(imported)
+    graph = take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph
+    names = dict(module.named_parameters()).keys()
+    variables = graph.variables
+    if all(v.role != "parameter" for v in variables):  # the module is frozen, but `quantized` converts only parameters
+        variables = [replace(v, role="parameter") if v.name in names and not v.data else v for v in variables]
+    net = replace(graph, variables=variables, groups_by_length=graph.pads_inputs)
+    net = net.with_initial_values(vars(graph)["_initial_values"])
+    return Network(net, net, sample, imported.final_activation == "sigmoid", copy_module(module, omitted=names))

@@ -1,1 +1,0 @@
-"""The `fit` function, its default hyperparameters, and resuming from checkpoints."""

@@ -1,0 +1,1 @@
+"""Converting the arguments of `fit` to objects."""

@@ -1,0 +1,149 @@
+"""Inference of a configuration from opened data: sample the rows, profile the columns, and choose the settings."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl.config.choices import DEFAULT
+from sparkdl.config.sections import DataConfig
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number, is_spark_image_type, is_text
+from sparkdl.data.names import match_batch, select_sources
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.source.base import Source
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.vision.values import is_file_struct_type
+from sparkdl.errors import DataError
+from sparkdl.fitting.arguments.hints import ColumnHints
+from sparkdl.fitting.guesses.choice import choose
+from sparkdl.fitting.guesses.config import InferredConfig
+from sparkdl.fitting.guesses.features import order_texts
+from sparkdl.fitting.guesses.label_detection import detect_task
+from sparkdl.fitting.guesses.label_reading import read_labelled_sample
+from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, infer_task
+from sparkdl.fitting.guesses.look_alikes import review_integer_lists
+from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
+from sparkdl.fitting.guesses.reading import sample_and_profile
+from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.tasks import Task
+
+log = logging.getLogger(__name__)
+
+
+def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[InferredConfig, ColumnHints]:
+    """Infer the configuration from the result of `Source.open_candidates`. Also return the column hints for the fit.
+
+    Raises:
+        ConfigError: If the network that the user has named cannot read the columns.
+        DataError: If a named column is missing, or no column can be used as a feature.
+    """
+    spec = data.spec
+    path = data.train or ""
+    names = _list_candidates(source.schema.empty_table(), spec, given)
+    sample = read_labelled_sample(source, spec, names, given)
+    if sample.num_columns and not sample.num_rows:
+        raise DataError(f"{path or 'The data'} must have rows; got no rows. Check the path and any row filter.")
+    columns = _review_lists(profile_columns(sample, names, source.rows, path), lambda _: sample, spec, given)
+    has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
+    given = detect_task(sample, spec, names, given, has_images=has_images, path=path)
+    columns = list(order_texts(columns, list(source.get_file_formats()), given))
+    task = None
+    if given.label_kind is None and given.unlabeled_task is None:
+        task = _infer_task(source, sample, spec, given)
+    config = _report(choose(columns, task, data, given))
+    profiles = {column.name: column for column in columns if column.name in config.features}
+    is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
+    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled=is_scaled)
+
+
+def infer_network(source: Source, data: DataConfig, given: Selection) -> InferredConfig:
+    """Infer the network for an estimator's features. Only a single feature is sampled, since several are tabular."""
+    names = data.spec.features
+    columns = [ColumnProfile(name, pa.null()) for name in names]
+    if len(names) == source.column_names.count(names[0]) == 1 and not given.has_columns:
+        columns = _review_lists([sample_and_profile(source, names[0])], source.read_sample, data.spec, given)
+    return _report(choose(columns, None, data, given))
+
+
+def _review_lists(
+    columns: Sequence[ColumnProfile], read_rows: Callable[[Sequence[str]], pa.Table], spec: DataSpec, given: Selection
+) -> list[ColumnProfile]:
+    """Return the column profiles, with ambiguous integer lists reclassified as token ids or as numeric values.
+
+    The profiles are unchanged if the user's network or settings already determine how the lists are read.
+    """
+    is_declared = given.declares_array or (given.has_columns and len(columns) == 1)
+    if given.earlier_features or not given.reads_contents or is_declared or given.network not in (None, DEFAULT, "mlp"):
+        return list(columns)
+
+    def read_column(name: str) -> list[pa.ChunkedArray]:
+        names = [name, *spec.label_columns]
+        sample = read_rows(names)
+        return [sample[each] for each in names if each in sample.column_names]
+
+    return [review_integer_lists(each, partial(read_column, each.name), len(columns) == 1) for each in columns]
+
+
+def _report(config: InferredConfig) -> InferredConfig:
+    for warning in config.warnings:
+        log.warning("%s", warning)
+    return config
+
+
+def _list_candidates(empty: pa.Table, spec: DataSpec, given: Selection) -> list[str]:
+    """Return the names of the candidate features, spelled as the user wrote them.
+
+    `empty` is a table without rows that has the schema of the data.
+    """
+    require_columns_exactly_once(spec.label_columns, match_batch(empty, spec.label_columns).column_names)
+    listed = [*given.features, *given.exclude]
+    # A list of columns may include the label, in another letter case.
+    sources = select_sources(empty.column_names, spec.label_columns)
+    twins = {name for name in sources if name.lower() in map(str.lower, spec.label_columns)} - {*spec.label_columns}
+    if twins := twins & {*listed}:
+        raise DataError(f"Column {min(twins)!r} is the label, so it must not be listed. Remove it from the list.")
+    empty = match_batch(empty, [*spec.required_columns, *listed])
+    require_columns_exactly_once(listed, empty.column_names)
+    excluded = {*spec.label_columns, spec.weight, spec.valid_column, *given.exclude}
+    names = [name for name in given.features or empty.column_names if name not in excluded]
+    require_columns_exactly_once(names, empty.column_names)
+    if given.features:
+        return names
+    ignored = {name.lower() for name in excluded if name}
+    return list(dict.fromkeys(leaf for name in names for leaf in _list_leaves(name, empty[name].type, ignored)))
+
+
+def _list_leaves(name: str, dtype: pa.DataType, ignored: Collection[str]) -> list[str]:
+    """Return the dotted names of a struct's fields at any depth. Vectors and images count as one column."""
+    is_one_value = is_ml_vector_type(dtype) or is_spark_image_type(dtype) or is_file_struct_type(dtype)
+    if is_one_value or not pa.types.is_struct(dtype):
+        return [name]
+    fields = {f"{name}.{field.name}": field.type for field in dtype}
+    kept = {path: kind for path, kind in fields.items() if path.lower() not in ignored}
+    return [leaf for path, kind in kept.items() for leaf in _list_leaves(path, kind, ignored)]
+
+
+def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selection) -> Task:
+    """Infer the task, such as classification or regression, from the label column.
+
+    The data may be sorted by label, so the distinct labels of all rows are read unless `sample` is conclusive.
+    """
+    label = sample[spec.label_columns[0]]
+    dtype = get_logical_type(label.type)
+    if is_list(dtype):
+        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
+    count = None if given.earlier_features else partial(source.count_rows, spec.label_columns)
+    # An earlier release may have read prices as classes.
+    family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
+    batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)
+    sampled = label.drop_null().to_pylist() if is_number(dtype) else []
+    if pa.types.is_boolean(dtype) and len(spec.label_columns) == 1:
+        batches = ()
+    elif pa.types.is_integer(dtype) or any(float(value) % 1 > 0 for value in sampled):
+        batches = itertools.chain([sampled], batches)  # which may imply regression, whatever the other rows hold
+    return infer_task(spec, dtype, batches, family, count_rows=count)

@@ -1,0 +1,79 @@
+"""The choice of a feature column's kind from its profile."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.stats.input_profile import is_image_shape
+from sparkdl.fitting.guesses.lists import ListProfile
+from sparkdl.fitting.guesses.profile import ColumnProfile
+from sparkdl.fitting.guesses.selection import Selection
+from sparkdl.tasks import Task
+
+DEFAULT_ENCODER = "facebook/dinov2-small"
+SHORT_LIST = 200  # items that a table reads of any list
+MAX_TABLE_LIST = 5000
+LONG_ROW_RATIO = 10  # to the usual length, beyond which a list must not set the cost of all rows
+MIN_IMAGE_SIDE = 8
+
+
+def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict[str, Any] | None:
+    """Return a feature's kind, as in [data.columns], or None if the column cannot be a feature."""
+    if column.holds == "images":
+        return {"kind": "image", "encoder": DEFAULT_ENCODER}
+    if column.holds == "vector" and is_alone and (column.kind is None or given.declares_array):
+        return {"kind": "array", "shape": column.shape}
+    if column.lists is None:
+        return None if column.kind is None else {"kind": column.kind}
+    if column.lists.depth == 1:
+        return _choose_list_kind(column, column.lists, given, is_alone)
+    return {"kind": _name_nested_kind(column, given), "shape": column.shape} if is_alone else None
+
+
+def _name_nested_kind(column: ColumnProfile, given: Selection) -> str:
+    if column.holds == "recording" and given.reads_contents and not given.shape:
+        return "recording"
+    shape = column.shape
+    is_square = len(shape) == 2 and shape[0] == shape[1]  # other matrices are more often sequences
+    is_image = (is_square or is_image_shape(shape)) and min(shape[:2]) >= MIN_IMAGE_SIDE
+    return "pixels" if is_image else "array"
+
+
+def _choose_list_kind(column: ColumnProfile, lists: ListProfile, given: Selection, is_alone: bool) -> dict[str, Any]:
+    reads_contents = given.reads_contents and not given.declares_array and given.unlabeled_task is None
+    has_one_size = not lists.varies and not is_text(column.type.value_type)
+    is_array = has_one_size and (column.holds == "array" or not reads_contents)
+    if is_alone and (is_array or given.shape):
+        return {"kind": "array", "shape": (lists.longest,)}
+    length = min(lists.longest or 1, MAX_TABLE_LIST if reads_contents else SHORT_LIST)
+    if length > LONG_ROW_RATIO * lists.usual:
+        length = min(length, max(lists.usual, SHORT_LIST))
+    are_measured = column.holds == "recording" or (column.holds == "array" and length > SHORT_LIST)
+    if not lists.is_discrete or (reads_contents and are_measured):
+        return {"kind": "sequence", "length": length}
+    if reads_contents and is_alone and lists.padding is not None:
+        return {"kind": "categories", "length": length, "padding": lists.padding}
+    return {"kind": "categories", "length": length}
+
+
+def explain_unusable(column: ColumnProfile, kind: dict[str, Any] | None, task: Task | None) -> str | None:
+    """Return why a column cannot be a feature, or None if it can.
+
+    `task` is the unsupervised task that the user has requested, if any.
+    """
+    if kind is not None and task is not None and kind["kind"] not in (*task.feature_kinds, "other"):
+        return f"the task {task.name} takes only the kinds {', '.join(task.feature_kinds)}"
+    if kind is not None:
+        return None
+    if column.type == pa.null():
+        return "all its values are missing"
+    if column.shape:
+        return "an array is used if it is the only feature. To train on it, name it alone in features= or --features"
+    if pa.types.is_struct(column.type):
+        return "its type is not supported, but its fields can be listed as features, as in column.field"
+    if is_list(column.type) and pa.types.is_struct(column.type.value_type):
+        return "its steps are structs. Convert each to a list of numbers"
+    return "its type is not supported"

@@ -1,0 +1,106 @@
+"""Reading what the guesses about feature columns need, and calling them. Each read may cost a Spark job."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import cache, partial
+
+import pyarrow as pa
+
+from sparkdl.api.registries import IMAGE_RULES
+from sparkdl.data import DataInfo
+from sparkdl.data.io.arrow import get_logical_type, is_text
+from sparkdl.data.label_kinds.selection import get_label_kind
+from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
+from sparkdl.data.source.base import Source
+from sparkdl.data.source.queries import examine_columns, list_vectors, read_vectors
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
+from sparkdl.data.text_labels import find_label_unit
+from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses import encodings
+from sparkdl.fitting.guesses.arrays import describe_lists
+from sparkdl.fitting.guesses.profile import DENSITY_ROWS, ColumnProfile, measure_word_vectors, profile_column
+from sparkdl.nn.zoo.families import get_image_side
+
+FEW_ROWS = 32
+SAMPLE_BYTES = 32 << 20
+
+
+def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible_codes: Collection[str]) -> DataSpec:
+    """Return the spec of a new model with the column kinds that `inference` allows to guess."""
+    sample = _sample_columns(source, spec, inference)
+    if inference.infers_kinds:
+        spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
+    return encodings.detect_text_and_vectors(spec, sample) if inference.detects_text else spec
+
+
+def _sample_columns(source: Source, spec: DataSpec, inference: Inference) -> encodings.ColumnSample:
+    """Read the first values of the features whose kind is open, and check the formats of their strings in all rows."""
+    fields = source.get_fields(spec.features)
+    guessed = encodings.list_open_fields(spec, fields) if inference.infers_kinds else None
+    strings, floats = encodings.list_strings_and_ids(guessed or ())
+    undeclared = [field for field in fields if field.name not in spec.columns]
+    may_be_text = inference.detects_text and not (encodings.declares_array(spec) or spec.standardize)
+    texts = [field.name for field in undeclared if may_be_text and is_text(get_logical_type(field.type))]
+    values = source.sample_values([*dict.fromkeys([*strings, *floats, *texts])])
+    units = encodings.choose_units({name: values[name] for name in strings}, spec.missing, inference.reads_units)
+    findings = examine_columns(source, units, spec.missing) if units else {}
+    vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if inference.detects_text else []
+    if inference.detects_text and not spec.shape:
+        vectors += list_vectors(source, [field.name for field in undeclared], MAX_ENTRIES + 1)
+    values |= {name: _sample_vectors(source, name, is_declared=name in spec.columns) for name in vectors}
+    attributes = {name: get_attributes_by_type(source.rows, name) for name in vectors}
+    return encodings.ColumnSample(fields, values, attributes, source.get_file_formats(), units, findings)
+
+
+def _sample_vectors(source: Source, name: str, *, is_declared: bool) -> pa.Array:
+    """Return a few vectors, or up to SAMPLE_BYTES of them if they may be sparse counts with numbers among them."""
+    first = read_vectors(source, name, DENSITY_ROWS)
+    if not (is_declared or measure_word_vectors(first) or detect_text_or_sparse_vector(pa.chunked_array([first]))):
+        return first
+    return read_vectors(source, name, min(SAMPLE_ROWS, 1 + SAMPLE_BYTES // max(first[:1].nbytes, 1)))
+
+
+def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
+    """Return the spec with the unit that most of the first labels have, if a regression target is text."""
+    if spec.label_unit or get_label_kind(spec).choose_role(spec) != "number" or not isinstance(spec.label, str):
+        return spec
+    if not any(is_text(get_logical_type(field.type)) for field in source.get_fields([spec.label])):
+        return spec
+    return replace(spec, label_unit=find_label_unit(source.sample_values([spec.label])[spec.label], spec.missing))
+
+
+def describe_arrays(
+    spec: DataSpec,
+    source: Source,
+    known: DataInfo | None,
+    network: str | None,
+    reads_tokens: bool,
+    profiles: Mapping[str, ColumnProfile],
+) -> DataSpec:
+    """Return `spec` with the input shape, image decoding and padding inferred for its single feature column.
+
+    The column is sampled if `profiles` has no entry for it. See `describe_lists` for the other arguments.
+    """
+    fields = source.get_fields(spec.features)
+    if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
+        return spec
+    (field,) = fields
+    profile = cache(lambda: profiles.get(field.name) or sample_and_profile(source, field.name))
+    measure = partial(source.measure_lengths, spec, field.name)
+    described = describe_lists(spec, field.type, profile, measure, known, network, reads_tokens)
+    return described or IMAGE_RULES["files"](spec, source, get_logical_type(field.type), known, get_image_side(network))
+
+
+def sample_and_profile(source: Source, name: str) -> ColumnProfile:
+    """Return the `ColumnProfile` of one column, from a few rows or, if needed, a sample of up to SAMPLE_BYTES."""
+    sample = source.read_sample([name], FEW_ROWS)[name]
+    column = profile_column(name, sample, source.rows)
+    count = min(SAMPLE_ROWS, FEW_ROWS * SAMPLE_BYTES // max(sample.nbytes, 1))
+    may_be_pixels = len(column.shape) == 1 and column.shape[0] > MAX_ENTRIES
+    needs_more = may_be_pixels or column.holds in ("values", "recording", "tokens")
+    if not needs_more or min(count, len(sample) + 1) <= FEW_ROWS:
+        return column
+    return profile_column(name, source.read_sample([name], count)[name], source.rows)

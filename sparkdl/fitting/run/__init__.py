@@ -1,0 +1,1 @@
+"""Training as planned, and finishing the model."""

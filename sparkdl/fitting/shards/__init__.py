@@ -1,0 +1,1 @@
+"""Reading the rows of a fit into shards, and measuring them."""
