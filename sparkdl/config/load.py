@@ -208,7 +208,7 @@ def _add_network_task(table: Mapping[str, Any]) -> Mapping[str, Any]:
 def to_dict(config: Config) -> dict[str, Any]:
     """Convert a configuration, including defaults, to the plain data that `from_dict` accepts.
 
-    The result contains any credentials. Pass it through `sparkdl._base.credentials.redact` before storing or printing it.
+    The result contains any credentials. Remove them before storing or printing it.
 
     Args:
         config: A validated configuration, as returned by `load` or `from_dict`.

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from sparkdl.backends import Backend, Shards
+from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.shards.hashing import KEY_BITS
 from sparkdl.data.shards.shard import Shard

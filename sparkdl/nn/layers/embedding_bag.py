@@ -28,7 +28,7 @@ class EmbeddingBag(Layer):
 
     Shapes: input (N, 1); output (N, dim); parameter E (size, dim).
 
-    Each input element holds one sample's bag: its indices and their weights. See `sparkdl._base.inputs.SparseVectorBatch`.
+    Each input element holds one sample's bag: its indices and their weights.
 
     Args:
         size: Number of embeddings.

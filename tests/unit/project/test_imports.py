@@ -24,7 +24,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 # The sparkdl packages that each package may import, besides itself and SHARED.
 CORE = {"core", "ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
-RUNTIME = {
+TRAINING = {
     *CORE,
     "spark",
     "simulate",
@@ -37,29 +37,12 @@ RUNTIME = {
     "defaults",
 }
 MAY_IMPORT: dict[str, set[str]] = {
-    "_compat": set(),
-    "_counting": set(),
-    "_hints": set(),
-    "_images": set(),
-    "_security": set(),
-    "spark_settings": set(),
-    "_stopping": set(),
-    "_text": set(),
-    "_typing": set(),
-    "limits": set(),
-    "_plotting": {"storage"},
-    "codec": set(),
-    "credentials": set(),
-    "compiled": set(),
     "errors": set(),
-    "fields": set(),
-    "resources": set(),
-    "inputs": set(),
-    "lazy": set(),
-    "versions": set(),
+    "_base": set(),
+    "compiled": set(),
     "core": set(),
     "ops": set(),
-    "nn": {"ops"},
+    "nn": {"ops", "storage"},
     "optim": set(),
     "data": {"spark", "storage", "pretrained"},
     "pretrained": {"nn", "ops", "storage"},
@@ -76,56 +59,34 @@ MAY_IMPORT: dict[str, set[str]] = {
     "config": {*CORE, "tasks", "simulate", "samplers", "strategies"},
     "dashboard": {"nn", "data", "storage", "train"},
     "defaults": {*CORE, "tasks", "strategies", "config"},
-    "api": {*RUNTIME, "dashboard"},
-    "apps": {*RUNTIME, "api"},
-    "tracking": {*RUNTIME, "api"},
-    "serve": {*RUNTIME, "api", "tracking"},
-    "tuning": {*RUNTIME, "dashboard", "api"},
-    "ml": {*RUNTIME, "dashboard", "api", "tuning"},
-    "lake": {*RUNTIME, "dashboard", "api", "ml", "tracking"},
+    "api": {*TRAINING, "dashboard"},
+    "fitting": {*TRAINING, "dashboard", "api"},
+    "apps": {*TRAINING, "api", "fitting"},
+    "tracking": {*TRAINING, "api"},
+    "serve": {*TRAINING, "api", "tracking"},
+    "tuning": {*TRAINING, "dashboard", "api", "fitting"},
+    "ml": {*TRAINING, "dashboard", "api", "fitting", "tuning"},
+    "lake": {*TRAINING, "dashboard", "api", "fitting", "ml", "tracking"},
     "doctor": {"spark", "ops", "comm", "data", "backends"},
-    "planner": {*RUNTIME, "api", "doctor"},
-    "cli": {*RUNTIME, "dashboard", "api", "tuning", "tracking", "ml", "lake", "doctor", "planner", "serve"},
+    "planner": {*TRAINING, "api", "fitting", "doctor"},
+    "cli": {*TRAINING, "dashboard", "api", "fitting", "tuning", "tracking", "ml", "lake", "doctor", "planner", "serve"},
     "__main__": {"cli", "config", "planner"},
 }
-SHARED = {
-    "_compat",
-    "_counting",
-    "_hints",
-    "_images",
-    "_security",
-    "_sql_keys",
-    "spark_settings",
-    "_stopping",
-    "_text",
-    "_typing",
-    "limits",
-    "_plotting",
-    "codec",
-    "credentials",
-    "versions",
-    "compiled",
-    "errors",
-    "fields",
-    "resources",
-    "inputs",
-    "lazy",
-    "",
-    "__version__",
-}  # importable by every package
+SHARED = {"_base", "compiled", "errors", "", "__version__"}  # importable by every package
 # The packages that may import each third-party library. An unlisted library may not be imported.
 LIBRARIES = {
-    "numpy": set(MAY_IMPORT) - {"errors", "fields", "resources"},
+    "numpy": set(MAY_IMPORT) - {"errors"},
     "typing_extensions": set(MAY_IMPORT),
     "pyarrow": {
         "apps",
         "tasks",
         "tuning",
-        "versions",
+        "_base",
         "storage",
         "data",
         "backends",
         "api",
+        "fitting",
         "cli",
         "ml",
         "lake",
@@ -138,12 +99,12 @@ LIBRARIES = {
     "tqdm": {"train"},
     "numba": {"compiled"},
     "llvmlite": {"compiled"},
-    "jinja2": {"api", "cli", "dashboard", "lake", "pretrained"},
+    "jinja2": {"api", "fitting", "cli", "dashboard", "lake", "pretrained"},
     "obstore": {"storage"},
     "cryptography": {"comm", "storage"},
-    "tomli": {"versions"},
-    "matplotlib": {"_plotting", "api", "lake", "train", "planner"},
-    "PIL": {"_images"},
+    "tomli": {"_base"},
+    "matplotlib": {"_base", "storage", "api", "lake", "train", "planner"},
+    "PIL": {"_base"},
     "python_calamine": {"data"},
     "onnx": {"nn"},
     "torch": {"nn"},
@@ -152,7 +113,7 @@ LIBRARIES = {
     "starlette": {"serve"},
     "uvicorn": {"serve"},
     "prometheus_client": {"serve"},
-    "pandas": {"data", "serve", "tracking", "api", "tuning"},
+    "pandas": {"data", "serve", "tracking", "api", "fitting", "tuning"},
     "deltalake": {"data", "lake"},
     "mlflow": {"lake", "tracking"},
     "tensorboardX": {"tracking"},
@@ -161,13 +122,14 @@ LIBRARIES = {
 SPARK = tuple(
     f"sparkdl/{place}"
     for place in (
-        "versions",
+        "_base/versions",
         "backends/spark",
         "data/source",
         "data/spark",
         "spark/",
         "tasks/groups",
         "api/",
+        "fitting/",
         "tuning/",
         "cli/",
         "ml/",
@@ -176,11 +138,8 @@ SPARK = tuple(
         "planner/",
     )
 )
-# The value types of `defaults`, which every package may import. They import only each other and `fields`.
-VALUE_TYPES = {f"sparkdl.defaults.{name}" for name in ("omissions", "versions", "sources", "reading", "local_steps")}
-# Outside `defaults`, only the code that stores settings reads the version of the defaults or tests for an omission.
-READERS = {"sparkdl/data/spec.py", "sparkdl/_base/codec/schema.py", "sparkdl/config/_omitted.py"}
-READS = re.compile(r"defaults_version|get_requested_version|NEWEST_VERSION|(is|list)_omitted|list_lost_omissions")
+# Only the migration interprets a version of the defaults. The others accept the key from a configuration.
+VERSION_READERS = {"sparkdl/storage/upgrade.py", "sparkdl/data/spec.py"}
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
@@ -192,6 +151,9 @@ ENTRY_POINTS_OF_APPS = {
     "sparkdl/api/model.py": {"recommendation"},  # for type checkers only
 }
 REGISTRIES = {
+    "sparkdl/api/registries.py",
+    "sparkdl/nn/codec.py",
+    "sparkdl/storage/upgrade.py",
     "sparkdl/tasks/registry.py",
     "sparkdl/fitting/arguments/presets.py",
     "sparkdl/fitting/recipes/inputs.py",
@@ -236,12 +198,10 @@ def _pause_garbage_collection() -> Iterator[None]:
 
 
 def string_imports(path: Path, importers: set[str] = IMPORTERS) -> Iterator[Import]:
-    """The modules that a file names in strings: arguments of `importers` and values of a lazy-export table."""
+    """The modules that a file names in strings: the arguments of `importers`."""
     calls = [node for node in nodes(path) if isinstance(node, ast.Call)]
     functions = [getattr(call.func, "attr", None) or getattr(call.func, "id", None) for call in calls]
     strings = [call.args[0] for call, function in zip(calls, functions, strict=True) if function in importers]
-    if "make_lazy_getattr" in functions:
-        strings += [value for node in nodes(path) if isinstance(node, ast.Dict) for value in node.values]
     for node in strings:
         if isinstance(node, ast.Constant):
             yield Import(node.value, node.lineno)
@@ -285,7 +245,7 @@ def violations(path: Path, name: str) -> Iterator[str]:
                 allowed = {app, *APPS_MAY_IMPORT.get(app, ()), *ENTRY_POINTS_OF_APPS.get(name, ())}
                 if package_of(module.removeprefix("sparkdl.")) not in allowed:
                     yield place
-            elif other not in {own, *SHARED} and other not in MAY_IMPORT[own] and module not in VALUE_TYPES:
+            elif other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
                 yield place
@@ -325,13 +285,13 @@ def test_imports_go_downward_only(name: str) -> None:
         ("sparkdl/apps/text/x.py", "from sparkdl.apps.tabular.recipes import DefaultRecipe", False),
         ("sparkdl/apps/tabular/x.py", "from sparkdl.apps.text.inputs import TextInputs", True),
         ("sparkdl/ml/_forecaster.py", "from sparkdl.apps.forecasting.spec import TimeSeries", False),
-        ("sparkdl/_compat/x.py", "import_module('sparkdl.nn').Ctx", True),
+        ("sparkdl/_base/x.py", "import_module('sparkdl.nn').Ctx", True),
+        ("sparkdl/api/x.py", "from sparkdl.fitting.fit import fit", True),
+        ("sparkdl/defaults/x.py", "from sparkdl.fitting.defaults.networks import RULE", True),
         ("sparkdl/nn/x.py", "importlib.import_module('sparkdl.ops.conv')", False),
         ("sparkdl/nn/x.py", "importlib.import_module(f'sparkdl.cli.commands.{name}')", True),
         ("sparkdl/nn/x.py", "__import__('pandas')", True),
         ("sparkdl/ops/x.py", "@dispatch_to('sparkdl.optim.fast')\ndef f(): ...", True),
-        ("sparkdl/nn/__init__.py", "make_lazy_getattr(__name__, {'fit': 'sparkdl.api'})", True),
-        ("sparkdl/nn/__init__.py", "HOMES = {'fit': 'sparkdl.api'}\nmake_lazy_getattr(__name__, HOMES)", True),
     ],
 )
 def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: str, bad: bool) -> None:
@@ -340,22 +300,14 @@ def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: st
     assert bool(list(violations(path, name))) is bad
 
 
-def list_identifiers(name: str) -> set[str]:
-    """List the names, attributes and keywords that a file uses."""
-    return {getattr(node, field, None) or "" for node in nodes(ROOT / name) for field in ("id", "attr", "arg", "name")}
+def test_only_the_migration_knows_releases() -> None:
+    pattern = re.compile(r'"0\.\d+\.0"|defaults_version|data\.revision|DeprecationWarning')
+    found = {name for name in names(FILES) if pattern.search((ROOT / name).read_text(encoding="utf-8"))}
+    assert found == {*VERSION_READERS, "sparkdl/__init__.py"}
 
 
-def test_only_the_defaults_package_reads_versions_and_omissions() -> None:
-    outside = [name for name in names(FILES) if not name.startswith("sparkdl/defaults/")]
-    identifiers = {name: list_identifiers(name) for name in outside}
-    assert {name for name in outside if any(map(READS.fullmatch, identifiers[name]))} == READERS
-    assert all(name.startswith("sparkdl/apps/") for name in outside if "VersionTable" in identifiers[name])
-
-
-def test_the_value_types_of_the_defaults_import_no_other_package() -> None:
-    for name in VALUE_TYPES:
-        modules = {module for module, _ in imports(ROOT / f"{name.replace('.', '/')}.py")}
-        assert {module for module in modules if module.startswith("sparkdl")} <= {*VALUE_TYPES, "sparkdl._base.fields"}
+def test_the_top_of_the_package_has_no_loose_modules() -> None:
+    assert {path.stem for path in PACKAGE.glob("*.py")} == {"__init__", "__main__", "errors"}
 
 
 def test_the_core_imports_only_numpy_and_itself() -> None:
