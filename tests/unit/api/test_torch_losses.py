@@ -15,10 +15,7 @@ from torch import nn as tnn  # noqa: E402
 from torch.nn import functional as F  # noqa: E402
 
 from sparkdl.errors import ConfigError  # noqa: E402
-from sparkdl.nn.codec import (
-    decode_loss,
-    encode,
-)
+from sparkdl.nn.codec import decode_loss, encode  # noqa: E402
 from sparkdl.nn.losses.probing import Targets  # noqa: E402
 from sparkdl.nn.torch.losses import import_loss  # noqa: E402
 
