@@ -359,7 +359,9 @@ def _choose_table_format(files: Sequence[DataFile], declared: str | None) -> str
     if named is None or (declared is None and len(files) == 1):
         with next((file for file in files if not reader_options.is_backup_file(file.path)), files[0]).open() as content:
             known = content.format or named
-            named = known or reader_options.detect_format([content.name]) or guess_text_format(content.head)
+            named = (
+                known or reader_options.detect_format([content.name]) or guess_text_format(content.head, content.name)
+            )
     return "csv" if named == "excel" else named or "parquet"
 
 

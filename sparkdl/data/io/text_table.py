@@ -21,7 +21,7 @@ import pyarrow.compute as pc
 from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io._excel import CellTypes
-from sparkdl.data.io._signatures import recognize_format
+from sparkdl.data.io._signatures import build_format_error, is_binary, recognize_format
 from sparkdl.data.io.arrow import find_common_type, map_leaf_types
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, build_loss_error, find_spellings
 from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteError, detect_separator_and_header
@@ -326,6 +326,8 @@ class CsvJsonReader:
                 "option, and keep files of different formats in different folders."
             )
         encoding = find_encoding(first, options.encoding)
+        if is_binary(first) and "\n".encode(encoding or self._hints.encoding or "utf-8").count(0) == 0:  # not UTF-16
+            raise build_format_error(state.path)
         if encoding is None and b"\0" in first[:2]:  # UTF-16 without a mark may be valid UTF-8
             encoding = self._hints.encoding
             if encoding is None:

@@ -118,21 +118,30 @@ def write_two_members(path):
 
 
 @pytest.mark.parametrize(
-    ("name", "write", "message"),
+    ("name", "write"),
     [
-        ("a.pkl", FRAME.to_pickle, "pickle"),
-        ("a.dta", FRAME[["n"]].to_stata, "Stata"),
-        ("a.csv.tar.gz", FRAME.to_csv, "tar archive"),
-        ("a.db", write_database, "SQLite"),
-        ("a.npy", lambda path: np.save(path, np.ones(3)), "NumPy"),
-        ("a.zip", write_two_members, "train.csv, test.csv"),
+        ("a.pkl", FRAME.to_pickle),
+        ("a.dta", FRAME[["n"]].to_stata),
+        ("a.csv.tar.gz", FRAME.to_csv),
+        ("a.db", write_database),
+        ("a.npy", lambda path: np.save(path, np.ones(3))),
+        ("a.h5", lambda path: path.write_bytes(b"\x89HDF\r\n\x1a\n" + bytes(40))),
+        ("a.html", lambda path: path.write_text("<!DOCTYPE html>\n<p>Sign in</p>\n")),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_other_formats_are_named(tmp_path, name, write, message):
+def test_other_formats_get_the_list_of_supported_ones(tmp_path, name, write):
     write(tmp_path / name)
-    with pytest.raises(DataError, match=message):
-        read_rows(tmp_path / name)
+    (tmp_path / "renamed.csv").write_bytes((tmp_path / name).read_bytes())
+    for path in (tmp_path / name, tmp_path / "renamed.csv"):
+        with pytest.raises(DataError, match=r"does not read\. Save the table as Parquet, CSV"):
+            read_rows(path)
+
+
+def test_an_archive_with_two_tables_is_refused(tmp_path):
+    write_two_members(tmp_path / "a.zip")
+    with pytest.raises(DataError, match=r"train\.csv, test\.csv"):
+        read_rows(tmp_path / "a.zip")
 
 
 @pytest.mark.parametrize("name", ["a.xlsx", "a.feather", "a.csv.zip", "a.csv.xz"])
