@@ -155,7 +155,7 @@ def test_text_that_would_be_lost_is_refused(engine, tmp_path):
         ("a.csv", b"a,b,id\n1,2,3\n", "columns a, b", "--keep", "id"),
         ("a.csv", b"a,b\n1,2\n1,2,3\n", "1 malformed", "--option", "mode=DROPMALFORMED"),
         ("a.csv", b"Sales in March\na,b\n1,2\n", "above the header"),
-        ("a.csv", b"a,b,city\n1,2,K\xf6ln\n", "encoding"),
+        ("a.csv", b"a,b,city\n1,2,K\xf6ln\n", "encoding", "--option", "encoding=cp1252"),
         ("a.csv", b"a,b,n,n\n1,2,3,4\n", "'n'"),
         ("a.csv", b"a,b\n# checked\n1,2\n", "comment", "--option", "comment=#"),
         ("a.json", b'{"source": "crm", "data": [{"a": 1, "b": 2}]}', "JSON document"),
