@@ -170,9 +170,9 @@ class TrainedModel:
         """
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
-            return self._scorer.predict_preprocessed(encoded)
+            return self.scorer.predict_preprocessed(encoded)
         rows = convert_prediction_input(x, self.data)
-        return self._scorer.apply_to_preprocessed_rows(self._scorer.predict_preprocessed, rows)
+        return self.scorer.apply_to_preprocessed_rows(self.scorer.predict_preprocessed, rows)
 
     @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
@@ -201,8 +201,8 @@ class TrainedModel:
             ['right', 'left']
         """
         if self.data.spec.label_position:  # the probabilities of all positions need not fit in memory
-            return self._scorer.predict_labels(convert_prediction_input(x, self.data))
-        return self._scorer.decode_labels(self.predict(x))
+            return self.scorer.predict_labels(convert_prediction_input(x, self.data))
+        return self.scorer.decode_labels(self.predict(x))
 
     @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
@@ -221,7 +221,7 @@ class TrainedModel:
             ConfigError: If the model is not a classifier, or k is below 1.
             DataError: If the input is invalid.
         """
-        return self._scorer.select_top_k(self.predict(x), k)
+        return self.scorer.select_top_k(self.predict(x), k)
 
     def explain(
         self,
@@ -250,20 +250,20 @@ class TrainedModel:
             ConfigError: If an argument is invalid or the samples are multidimensional, such as images.
             DataError: If the input is invalid.
         """
-        explainer = Explainer.create(self._scorer, baseline, target, permutations)
+        explainer = Explainer.create(self.scorer, baseline, target, permutations)
         rows = convert_prediction_input(x, self.data)
-        result = self._scorer.apply_to_preprocessed_rows(partial(explainer.explain, self._scorer), rows)
+        result = self.scorer.apply_to_preprocessed_rows(partial(explainer.explain, self.scorer), rows)
         return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
     def __repr__(self) -> str:
-        prediction = self._task.describe_prediction(self.model.loss, self.data)
+        prediction = self.bound_task.describe_prediction(self.model.loss, self.data)
         parts = [*self._format_quality(), f"{self.model.layout.num_parameters:,} parameters"]
         return f"<TrainedModel that {prediction}: {', '.join(parts)}>"
 
     def _repr_html_(self) -> str:
         from sparkdl.dashboard.card import render_model_card
 
-        prediction = self._task.describe_prediction(self.model.loss, self.data)
+        prediction = self.bound_task.describe_prediction(self.model.loss, self.data)
         return render_model_card(prediction, self.data.spec.features, self._describe_outcome(), self.stop_reason)
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute
@@ -281,7 +281,7 @@ class TrainedModel:
         """Yield the main metrics of the saved epoch, on the validation rows if there are any, with the baseline's."""
         record = self.saved_record
         prefix = "val_" if "val_loss" in record else ""
-        wanted = dict.fromkeys((self._task.primary_metric.name, *REPR_METRICS))
+        wanted = dict.fromkeys((self.bound_task.primary_metric.name, *REPR_METRICS))
         shown = [name for name in wanted if isinstance(record.get(prefix + name), float)]
         for name in shown or ["loss"] * (prefix + "loss" in record):
             text = f"{prefix or 'train_'}{name} {record[prefix + name]:.4g}"
@@ -335,7 +335,7 @@ class TrainedModel:
     @property
     def threshold(self) -> float | None:
         """The score above which an anomaly detector flags a row. None unless it was trained with `contamination`."""
-        return self._task.get_threshold(self.model.loss)
+        return self.bound_task.get_threshold(self.model.loss)
 
     @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
@@ -402,9 +402,9 @@ class TrainedModel:
         from sparkdl.api.inference.spark import transform
 
         outputs = OutputColumns(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
-        explainer = Explainer.create(self._scorer, baseline, target, permutations) if attributions else None
+        explainer = Explainer.create(self.scorer, baseline, target, permutations) if attributions else None
         outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer, flag=flag, spans=spans)
-        return transform(df, replace(self._scorer, outputs=outputs.avoid_flag_clash(df.columns)))
+        return transform(df, replace(self.scorer, outputs=outputs.avoid_flag_clash(df.columns)))
 
     def to_stage(self, **params: Any) -> Any:
         """Wrap the model as a stage of a Spark ML pipeline, which is saved with the pipeline.
@@ -419,7 +419,7 @@ class TrainedModel:
         Raises:
             ConfigError: If the model is a forecaster or a recommender.
         """
-        self._task.require_single_rows()
+        self.bound_task.require_single_rows()
         return EXPORTERS["spark_ml"](self, params)
 
     def forecast(
@@ -499,7 +499,7 @@ class TrainedModel:
             ConfigError: If the model is not a recommender, or k is below 1.
             DataError: If the events are invalid, or `later` has none.
         """
-        task: Recommendation = require_task(self._task, "recommendation", "evaluate_recommendations")
+        task: Recommendation = require_task(self.bound_task, "recommendation", "evaluate_recommendations")
         history = task.open_frame(convert_frame(data))
         return task.evaluate(self._network, history, task.open_frame(convert_frame(later)), k)
 
@@ -518,7 +518,7 @@ class TrainedModel:
         Raises:
             ConfigError: If the model is not a recommender, or k is below 1.
         """
-        task: Recommendation = require_task(self._task, "recommendation", "similar_items")
+        task: Recommendation = require_task(self.bound_task, "recommendation", "similar_items")
         result = task.find_similar_items(self._network, items, k, approximate)
         return result if is_spark_frame(result) else result.to_pandas()
 
@@ -535,12 +535,13 @@ class TrainedModel:
         Raises:
             ConfigError: If the model is not a recommender.
         """
-        task: Recommendation = require_task(self._task, "recommendation", "item_embeddings")
+        task: Recommendation = require_task(self.bound_task, "recommendation", "item_embeddings")
         result = task.embed_items(self._network, items)
         return result if is_spark_frame(result) else result.to_pandas()
 
     @property
-    def _task(self) -> Task:
+    def bound_task(self) -> Task:
+        """The object that implements the model's task."""
         return get_task(self.data, self.model.loss)
 
     @property
@@ -549,7 +550,7 @@ class TrainedModel:
 
     def _apply_task(self, name: str, method: str, data: Any, **options: Any) -> Any:
         """Predict from histories, and return a Spark, pandas or Arrow result to match `data`."""
-        task = require_task(self._task, name, method)
+        task = require_task(self.bound_task, name, method)
         return convert_like(task.predict(self._network, task.open_frame(data), **options), data)
 
     @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
@@ -578,7 +579,7 @@ class TrainedModel:
         Raises:
             DataError: If a feature is missing or invalid, or `column` already exists.
         """
-        scorer = self.to_layers("embed")._scorer
+        scorer = self.to_layers("embed").scorer
         return embeddings.embed(scorer, convert_frame(data, self.data.spec), column, output_types)
 
     def reconstruct(self, data: DataFrame | RDD[Any] | Features) -> Any:
@@ -595,7 +596,7 @@ class TrainedModel:
             ConfigError: If the network is not "autoencoder".
             DataError: If a feature is missing or invalid.
         """
-        return embeddings.reconstruct(self._scorer, convert_frame(data, self.data.spec))
+        return embeddings.reconstruct(self.scorer, convert_frame(data, self.data.spec))
 
     def get_encoder(self, column: str | None = None) -> Encoder:
         """Return the pretrained encoder of a text or image column, with the weights that this model uses.
@@ -612,7 +613,7 @@ class TrainedModel:
         """
         if self.data.spec.has_answers:
             raise ConfigError("A language model has no encoder. To export the model, call save_pretrained.")
-        encoder = embeddings.get_encoder(self._scorer, column)
+        encoder = embeddings.get_encoder(self.scorer, column)
         if encoder.is_quantized:
             log.warning("the encoder's weights are rounded to int8. For exact ones, use the model before quantized()")
         if encoder.head:
@@ -643,7 +644,7 @@ class TrainedModel:
         Raises:
             ConfigError: If the network is not a pretrained model, or the path exists and may not be replaced.
         """
-        EXPORTERS["transformers"](self._scorer, path, overwrite, adapter_only)
+        EXPORTERS["transformers"](self.scorer, path, overwrite, adapter_only)
 
     def predict_udf(self, *outputs: str) -> Callable[..., Column]:
         """Create a UDF for SQL and DataFrame expressions in the active Spark session.
@@ -665,7 +666,7 @@ class TrainedModel:
         """
         from sparkdl.api.inference.udf import create_sql_function
 
-        return create_sql_function(self._scorer, outputs or ("prediction",))
+        return create_sql_function(self.scorer, outputs or ("prediction",))
 
     def measure_unseen_categories(self, data: Dataset) -> dict[str, float]:
         """Measure how often categories fall outside the training vocabulary. This does not run the network.
@@ -677,7 +678,7 @@ class TrainedModel:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
         """
         outputs = OutputColumns("", "", unseen="__sparkdl_unseen")
-        scorer = replace(self.with_invalid_rows_allowed()._scorer, outputs=outputs)
+        scorer = replace(self.with_invalid_rows_allowed().scorer, outputs=outputs)
         if not (names := scorer.categorical_input_slices):
             return {}
         data = convert_frame(data, self.data.spec)
@@ -801,7 +802,7 @@ class TrainedModel:
         bound, data = bind_columns(self, data)
         if bound is not self:
             return bound.evaluate(data, workers, metrics=metrics)
-        task = self._task
+        task = self.bound_task
         rows = task.open_frame(convert_frame(data, self.data.spec))
         scorer = Scorer(self.model, self.params, self.data)
         chosen = convert_metrics(scorer, metrics) or task.list_evaluation_metrics(self.metrics, self.data)
@@ -809,7 +810,7 @@ class TrainedModel:
 
     def _with_label(self, label: str) -> TrainedModel:
         """Return a copy that evaluates against another label column."""
-        return replace(self, data=replace(self.data, spec=self._task.replace_label(self.data.spec, label)))
+        return replace(self, data=replace(self.data, spec=self.bound_task.replace_label(self.data.spec, label)))
 
     def importance(
         self,
@@ -844,7 +845,7 @@ class TrainedModel:
         from sparkdl.api.inspection.importance import permutation_importance
 
         data = convert_frame(data, self.data.spec)
-        return permutation_importance(self._scorer, data, metric, repeats, rows, seed, workers)
+        return permutation_importance(self.scorer, data, metric, repeats, rows, seed, workers)
 
     @binds_columns
     def calibration(self, data: Dataset, workers: int = 0) -> Calibration:
@@ -862,7 +863,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.calibration import compute_calibration
 
-        return compute_calibration(self._scorer, convert_frame(data, self.data.spec), workers)
+        return compute_calibration(self.scorer, convert_frame(data, self.data.spec), workers)
 
     @binds_columns
     def report(self, data: Dataset | None = None) -> ModelReport:
@@ -882,7 +883,7 @@ class TrainedModel:
 
         data = convert_frame(data, self.data.spec)
         outcome = self._describe_outcome()
-        evaluation = None if data is None else self._task.describe_frame(self._network, data, self.evaluate)
+        evaluation = None if data is None else self.bound_task.describe_frame(self._network, data, self.evaluate)
         if evaluation is not None:
             outcome["evaluation"] = stringify_non_finite(evaluation)
             data = None
@@ -919,8 +920,8 @@ class TrainedModel:
     @property
     def _serializable_state(self) -> ModelState:
         data = self.data.to_json()
-        encoders = encoders_to_tensors(self.data) | self._task.to_tensors()
-        metrics = self._task.select_stored_metrics(self.metrics)
+        encoders = encoders_to_tensors(self.data) | self.bound_task.to_tensors()
+        metrics = self.bound_task.select_stored_metrics(self.metrics)
         state = ModelState(self.model, self.params, data, metrics, self.history, encoders=encoders)
         verdict = None if self.verdict is None else self.verdict._to_json()
         settings = None if self.settings is None else settings_to_json(self.settings)
@@ -988,7 +989,7 @@ class TrainedModel:
         consent: dict[str, Any] = {"overwrite": overwrite, "option": "overwrite=True"}
         require_replaceable_file(files, path, _is_onnx_export, **consent)
         require_replaceable_file(files, f"{path}.json", _is_onnx_sidecar, **consent)
-        proto, sidecar = export_with_sidecar(layered.model, layered.params, self._scorer.data, input_dtype)
+        proto, sidecar = export_with_sidecar(layered.model, layered.params, self.scorer.data, input_dtype)
         write_file(files, path, proto.SerializeToString(), _is_onnx_export, **consent)
         write_file(files, f"{path}.json", json.dumps(sidecar, indent=1).encode(), _is_onnx_sidecar, **consent)
 
@@ -1071,7 +1072,7 @@ class TrainedModel:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the saved files, which later releases read. Pickle the objects if the files would omit custom code."""
-        if not has_custom_code(self.model, self._task, self.metrics):
+        if not has_custom_code(self.model, self.bound_task, self.metrics):
             unsaved = {name: getattr(self, name) for name in ("stop_reason", "profile", "updates", "record")}
             with suppress(NotSerializableError):  # such as a function in a field of a built-in layer
                 return _unpickle, (self.serialize_to_files(), unsaved)
@@ -1086,11 +1087,12 @@ class TrainedModel:
 
     @cached_property
     def _row_encoder(self) -> RowEncoder:
-        return RowEncoder(self._scorer.data)
+        return RowEncoder(self.scorer.data)
 
     @cached_property
-    def _scorer(self) -> Scorer:
-        self._task.require_single_rows()
+    def scorer(self) -> Scorer:
+        """The object that scores single rows."""
+        self.bound_task.require_single_rows()
         return Scorer(self.model, self.params, self.data)
 
     def summary(self, cost: bool = False) -> UnquotedReprString:

@@ -64,7 +64,7 @@ def predict_histories(
     args: argparse.Namespace, model: TrainedModel, output: PredictionOutputOptions, on_spark: bool
 ) -> None:
     """Write the predictions of a model of histories, which have other rows than the input."""
-    task = cast(HistoryTask[Any], model._task)
+    task = cast(HistoryTask[Any], model.bound_task)
     unsuited = [name for name in ROW_OPTIONS if getattr(args, name)]
     if unsuited or args.prediction != "prediction":
         flag = (unsuited or ["prediction"])[0].replace("_", "-")

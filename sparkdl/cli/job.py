@@ -180,7 +180,7 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, train
             where = "" if output.model is None else f" and saved to {output.model}"
             raise Interrupted(f"the model was trained{where}, but not tested", model)
         if trained_on is not None:
-            test, shown = model._task.select_test_rows(trained_on, test)
+            test, shown = model.bound_task.select_test_rows(trained_on, test)
         if test is not None:
             metrics |= {f"test.{name}": value for name, value in model.evaluate(test, config.training.workers).items()}
     except SparkdlError as e:

@@ -231,7 +231,7 @@ def score_partition(
         if keeps_input_rows:  # by which the finished predictions are recognized
             choices = (version, served.int8, served.tolerant, served._options)
             job = ScoringJob(f"{config.path or config.table} {value}", choices)
-            scoring = stack.enter_context(ResumableScoring(job, model._scorer, score, str(out), table, options or {}))
+            scoring = stack.enter_context(ResumableScoring(job, model.scorer, score, str(out), table, options or {}))
             if scoring.scorer.row_cost.is_expensive:
                 _try_writing(copies.select(scored).limit(0), str(out), column, table, options or {})
             scored = scoring.run(features, scored)

@@ -225,7 +225,7 @@ class NeuralNetworkRecommendationModel(Model, _SharedParams):
 
     @property
     def _task(self) -> Recommendation:
-        return cast(Recommendation, require_task(self.trained._task, Recommendation.name, "recommend"))
+        return cast(Recommendation, require_task(self.trained.bound_task, Recommendation.name, "recommend"))
 
     def _create_recommender(self, k: int = 1, items: DataFrame | None = None) -> Recommender:
         return self._task.create_recommender(self.trained._network, k, get_param_values(self).get("excludeSeen"), items)

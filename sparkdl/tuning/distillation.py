@@ -147,7 +147,7 @@ def distill(
 
 
 def _check_teacher(teacher: TrainedModel) -> None:
-    task = teacher._task
+    task = teacher.bound_task
     require_support(task, "distillation")
     outputs = math.prod(teacher.model.loss.infer_prediction_shape(teacher.model.out_shape))
     has_other_outputs = not teacher.classes and outputs != math.prod(teacher.data.target_shape)

@@ -41,7 +41,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     if not models:
         raise ConfigError("An ensemble needs at least one model; got none.")
     first = models[0]
-    require_support(first._task, "ensembles")
+    require_support(first.bound_task, "ensembles")
     losses = [_unwrap_ensemble_loss(model.model.loss) for model in models]
     plain = [unwrap_loss(loss) for loss in losses]
     for i, model in enumerate(models):
@@ -50,7 +50,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
                 f"Ensemble members must have the same features, preprocessing, classes and loss type; model {i} "
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
-    nets, shape = _align_member_output_shapes([model.model for model in models], first._scorer._task, losses[0])
+    nets, shape = _align_member_output_shapes([model.model for model in models], first.scorer.bound_task, losses[0])
     data, conversions = _move_default_scalings([model.data for model in models])
     branches = [
         nn.Sequential((*[CONVERTER] * bool(conversion), net, *_build_target_rescaling_layers(losses[0], loss)))

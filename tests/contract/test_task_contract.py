@@ -100,7 +100,7 @@ def test_the_default_network_monitors_the_primary_metric(name):
 
 def test_the_model_beats_the_baseline(name, model):
     task = TASKS[name]
-    rows = model._scorer.convert_labelled_batch_to_arrays(make_rows(name, seed=1).to_batches()[0]).rows
+    rows = model.scorer.convert_labelled_batch_to_arrays(make_rows(name, seed=1).to_batches()[0]).rows
     y = task.encode_targets(rows.y, model.data)[0]
     predicted = model.predict(make_rows(name, seed=1))
     baseline = task.predict_baseline(model.model.loss, model.data, y, np.ones(len(y)))
@@ -134,7 +134,7 @@ def test_a_saved_model_keeps_its_task(name, model, tmp_path):
     loaded = sparkdl.load(tmp_path / "model")
     rows = make_rows(name, 20, seed=1).to_batches()[0]
     assert get_task(loaded.data, loaded.model.loss) is TASKS[name]
-    assert loaded._scorer.score(rows) == model._scorer.score(rows)
+    assert loaded.scorer.score(rows) == model.scorer.score(rows)
 
 
 @pytest.mark.quick_sample
@@ -150,7 +150,7 @@ def test_local_scoring_paths_agree(name, model):
     rows = make_rows(name, 20, seed=1)
     y = model.predict(rows)
     np.testing.assert_allclose(model.predict(rows.to_pylist()[3]), y[3:4], rtol=1e-5)
-    assert model._scorer.score(rows.to_batches()[0]).field("prediction").to_pylist() == COLUMNS[name](y)
+    assert model.scorer.score(rows.to_batches()[0]).field("prediction").to_pylist() == COLUMNS[name](y)
     if name in ("regression", "quantile"):
         with pytest.raises(DataError, match="predict_labels"):
             model.predict_labels(rows)
@@ -160,16 +160,16 @@ def test_local_scoring_paths_agree(name, model):
 
 def test_an_invalid_row_gets_a_missing_prediction(name, model):
     rows = pa.record_batch({"x": [0.5, None], "z": [0.0, 0.0]})
-    scored = model.with_invalid_rows_allowed()._scorer.score(rows).field("prediction")
+    scored = model.with_invalid_rows_allowed().scorer.score(rows).field("prediction")
     assert scored.is_valid().to_pylist() == [True, False]
 
 
 def test_scoring_needs_no_registry(name, model, monkeypatch):
     rows = make_rows(name, 20, seed=1).to_batches()[0]
-    expected = model._scorer.score(rows)
+    expected = model.scorer.score(rows)
     sent = pickle.dumps((model.model, model.params, model.data))
     monkeypatch.delitem(TASKS, name)
-    assert sparkdl.TrainedModel(*pickle.loads(sent))._scorer.score(rows) == expected
+    assert sparkdl.TrainedModel(*pickle.loads(sent)).scorer.score(rows) == expected
 
 
 def test_evaluation_and_the_report(name, model):
@@ -401,7 +401,7 @@ def test_registration_rejects_incomplete_tasks_and_built_in_names():
 def test_an_unknown_decoder_column_is_named(monkeypatch):
     monkeypatch.setattr(rating_task.StarDecoder, "get_column_types", lambda *_: {"lower": pa.float64()})
     with pytest.raises(ConfigError, match="got lower"):
-        train("rating", epochs=1)._scorer.score(make_rows("rating").to_batches()[0])
+        train("rating", epochs=1).scorer.score(make_rows("rating").to_batches()[0])
 
 
 def test_quantiles_are_calibrated_with_virtual_workers():
@@ -611,7 +611,7 @@ def test_a_denoiser_is_saved_resumed_and_fine_tuned(denoising, denoiser, tmp_pat
     denoiser.save(tmp_path / "model")
     assert not caplog.records
     for copy in (sparkdl.load(tmp_path / "model"), pickle.loads(pickle.dumps(denoiser))):
-        assert copy._scorer.score(rows.to_batches()[0]) == denoiser._scorer.score(rows.to_batches()[0])
+        assert copy.scorer.score(rows.to_batches()[0]) == denoiser.scorer.score(rows.to_batches()[0])
         assert (copy.model, copy.verdict) == (denoiser.model, denoiser.verdict)
         assert copy.evaluate(rows, 1) == denoiser.evaluate(rows, 1)
 

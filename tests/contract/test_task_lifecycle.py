@@ -69,7 +69,7 @@ def test_every_registered_task_has_a_case():
 
 
 def test_the_default_fit_is_of_its_task_and_says_what_it_predicts(name, model):
-    assert model._task.name == name
+    assert model.bound_task.name == name
     assert re.fullmatch(r"<TrainedModel that \w+s .*'.*: \w+ \d.*, [\d,]+ parameters>", repr(model))
     assert model.history[-1]["loss"] < model.history[0]["loss"]
     assert model.verdict.unit == {"forecasting": "series", "recommendation": "users"}.get(name, "rows")
@@ -120,7 +120,7 @@ def test_mlflow_serves_named_outputs(name, case, model, rows, tmp_path, monkeypa
     pyfunc = pytest.importorskip("mlflow.pyfunc")
     monkeypatch.setattr(sys, "path", [*sys.path])  # MLflow prepends the model's code folder
     served = pyfunc.load_model(str(package_model(model, tmp_path)))
-    task = model._task
+    task = model.bound_task
     last = ["prediction", "spans"] if name == "tagging" else [task.result_column]
     assert served.metadata.get_output_schema().input_names()[-len(last) :] == last
     request = {"dataframe_records": rows.select(case.columns).to_pylist()}
@@ -152,7 +152,7 @@ def test_a_search_finds_the_rate_that_learns(name, case):
         options["training"] |= {"epochs": 6}
     net = {**case.model, "bags": 2} if name in BAGGED else case.model
     result = search(case.make_rows(ROWS, 0), net, spec, {"optimizer.lr": [1e-9, 3e-3]}, **options)
-    assert result.model._task.name == name
+    assert result.model.bound_task.name == name
     assert result.settings["optimizer"]["lr"] == 3e-3
 
 
@@ -178,8 +178,8 @@ def test_the_commands_evaluate_and_predict(model, rows, tmp_path):
 
 
 def assert_has_predictions(scored, model, rows):
-    column = "probability" if "probability" in scored.column_names else model._task.result_column
-    if model._task.name in OUTPUT_LABELS:
+    column = "probability" if "probability" in scored.column_names else model.bound_task.result_column
+    if model.bound_task.name in OUTPUT_LABELS:
         assert sorted(scored[column].to_pylist()) == sorted(model.predict_labels(rows).tolist())
     else:
         actual = sorted(list_numbers(scored[column].to_pylist()))
@@ -231,7 +231,7 @@ def test_a_registry_is_retrained_and_scores_a_partition(task, spark, tmp_path):
         {version},
     )
     production = served.load_production_model()[1]
-    inputs = rows if production._task.reads_histories else rows.filter(rows["day"].to_numpy() == last)
+    inputs = rows if production.bound_task.reads_histories else rows.filter(rows["day"].to_numpy() == last)
     assert_has_predictions(scored, production, inputs)
     with pytest.raises(ConfigError, match="does not apply"):
         options = {"top_k": 3} if task == "forecasting" else {"quantiles": [0.9]}

@@ -166,7 +166,7 @@ def list_numbers(values: Any) -> list[float]:
 
 def compute_numbers(model: sparkdl.TrainedModel, rows: pa.Table) -> list[float]:
     """Return a model's probabilities, values, forecasts or scores."""
-    task = model._task
+    task = model.bound_task
     if task.reads_histories:
         return list_numbers(getattr(model, task.method)(rows)[task.result_column].to_pylist())
     if model.data.spec.has_answers:  # texts hide small differences, so the loss stands for them

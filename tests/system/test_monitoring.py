@@ -455,7 +455,7 @@ def compute_metric(name, model, rows, scored):
     if name == "anomaly":
         return None
     evaluated = model.evaluate(rows.filter(rows["day"].to_numpy() == 2))
-    return evaluated[model._task.primary_metric.name]
+    return evaluated[model.bound_task.primary_metric.name]
 
 
 @pytest.mark.parametrize(
@@ -490,7 +490,7 @@ def test_other_tasks_and_tables(name, form, spark, tmp_path):
     score_partition(served, "2", str(tmp_path / "scored"), form=form, spark=spark)
     (observation,) = monitor(config, "3", spark=spark).observations
     history = rows.filter(rows["day"].to_numpy() <= 2)
-    scored = getattr(model, model._task.method)(history) if case.section != "data" else None
+    scored = getattr(model, model.bound_task.method)(history) if case.section != "data" else None
     expected = compute_metric(name, model, rows, scored)
     assert observation.realized == (None if expected is None else pytest.approx(expected, rel=1e-4))
     assert (observation.estimated is not None) == (metrics is not None)

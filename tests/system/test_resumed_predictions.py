@@ -240,7 +240,7 @@ def test_an_input_that_keeps_changing_is_read_once(spark, folder):
     draw = F.udf(lambda: os.urandom(8).hex()).asNondeterministic()
     rows = spark.range(300).withColumn("text", draw())
     job = resuming.ScoringJob("rows", ())
-    with resuming.ResumableScoring(job, model._scorer, model.transform, str(folder / "out"), None, {}) as scoring:
+    with resuming.ResumableScoring(job, model.scorer, model.transform, str(folder / "out"), None, {}) as scoring:
         scored = scoring.run(rows, model.transform(rows))
         assert scored.toPandas().id.tolist() == list(range(300))
         spark.catalog.clearCache()  # as if its executor were lost

@@ -40,7 +40,7 @@ def test_a_named_model_is_updated_monitored_and_learns_a_new_class(task, spark, 
     assert retrain(config, "2", spark=spark).decision == "promoted"
     served = ServedModel(Registry.at(tmp_path / "registry", "m"))
     first = served.load_production_model()[1]
-    assert first._task.name == task
+    assert first.bound_task.name == task
     score_partition(served, "2", str(tmp_path / "scored"), spark=spark)
     (observation,) = monitor(config, "3", spark=spark).observations
     expected = first.evaluate(rows.filter(rows["day"].to_numpy() == 2))

@@ -269,7 +269,7 @@ def test_every_task_is_served_and_logged(name, tmp_path):
     log = RequestLog(LocalFiles(), str(tmp_path), LogLayout())
     log.add(served, query.rows, outputs, 1)
     log.flush()
-    assert len(pq.read_table(tmp_path)[model._task.result_column].drop_null()) == len(predictions)
+    assert len(pq.read_table(tmp_path)[model.bound_task.result_column].drop_null()) == len(predictions)
     assert served.count_refused_rows(served.excerpt(query)) == (0, "")
     if case.section == "data":
         tolerant = ModelFollower(lambda: ("1", model.with_invalid_rows_allowed())).current

@@ -41,12 +41,12 @@ def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFram
 
 def create_extractor(scorer: Scorer, outputs: OutputColumns) -> Scorer:
     """Return a scorer whose predictions are the embeddings."""
-    return Scorer(*scorer._task.build_extractor(Network(scorer.model, scorer.params), scorer.data), outputs)
+    return Scorer(*scorer.bound_task.build_extractor(Network(scorer.model, scorer.params), scorer.data), outputs)
 
 
 def reconstruct(scorer: Scorer, data: Any) -> Any:
     """Restore the feature columns with an autoencoder. See `TrainedModel.reconstruct`."""
-    scorer._task.require_reconstruction()
+    scorer.bound_task.require_reconstruction()
     scorer = replace(scorer, outputs=OutputColumns(RESTORED))
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import transform
@@ -76,4 +76,4 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
         return encoders[column].unquantized()
     prefix, _ = find_column_encoders(model.net, scorer.data.shape)[column]
     weights = select_and_strip_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
-    return encoders[column].with_weights(weights).with_named_prompts(scorer._task.name_prompts(scorer.data))
+    return encoders[column].with_weights(weights).with_named_prompts(scorer.bound_task.name_prompts(scorer.data))

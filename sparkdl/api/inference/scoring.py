@@ -102,12 +102,12 @@ class Scorer:
             object.__setattr__(self, "data", replace(self.data, spec=spec))
 
     @property
-    def _task(self) -> Task:
+    def bound_task(self) -> Task:
         return get_task(self.data, self.model.loss)
 
     @cached_property
     def _decoder(self) -> Decoder:
-        return self._task.create_decoder(self.model.loss, self.data, self.prediction_shape)
+        return self.bound_task.create_decoder(self.model.loss, self.data, self.prediction_shape)
 
     @property
     def predicts_probabilities(self) -> bool:

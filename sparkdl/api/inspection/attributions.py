@@ -77,7 +77,7 @@ class Explainer:
         permutations: int = PERMUTATIONS,
     ) -> Explainer:
         """Build an explainer from the arguments of `TrainedModel.explain`. Raise ConfigError if one is invalid."""
-        terms = scorer._task.find_prediction_terms(scorer.model.loss)
+        terms = scorer.bound_task.find_prediction_terms(scorer.model.loss)
         features = map_features_to_input_slices(scorer.data, "Attribution")
         values = {} if baseline is None else dict(baseline)
         if permutations < 1 or len(features) > MAX_FEATURES:

@@ -126,7 +126,7 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     shared = [m for m in first.metrics if m not in functions and all(m in model.metrics for model in others)]
     # F1 comes last, where `_score_classes` reads its sums.
     last = (Accuracy(), F1()) if first.classes else ()
-    wanted = dict.fromkeys(m for m in (*shared, first._task.primary_metric) if m not in (*last, ConfusionMatrix()))
+    wanted = dict.fromkeys(m for m in (*shared, first.bound_task.primary_metric) if m not in (*last, ConfusionMatrix()))
     evaluator = MultiModelEvaluator.from_models(loaded, (*wanted, *last), first.data.evaluation_spec, "compare")
     # Rows that look equal to the first model may differ in the features of another.
     evaluator = replace(evaluator, separates_copies=True)
@@ -165,20 +165,22 @@ def load_comparable_models(models: Models, label: str | None) -> dict[str, Train
 
 
 def _check_comparable(first: TrainedModel, model: TrainedModel) -> None:
-    task = model._task
+    task = model.bound_task
     # The remaining metrics depend on each model's own encoding of the rows, or on neighboring rows.
     if not (task.needs_label_column or task.primary_metric.name == "perplexity"):
         raise ConfigError(f"compare needs a label column or answers; got the task {task.name!r}. Call evaluate.")
-    goals = [(m._task.name, m.targets, m._task.describe_view(m.data)) for m in (first, model)]
+    goals = [(m.bound_task.name, m.targets, m.bound_task.describe_view(m.data)) for m in (first, model)]
     if goals[0] != goals[1] or (model.classes and {*model.classes}.isdisjoint(first.classes)):
-        got = " and ".join(f"{m._task.name} {list(m.classes or m.targets)[:5] or ''}".strip() for m in (first, model))
+        got = " and ".join(
+            f"{m.bound_task.name} {list(m.classes or m.targets)[:5] or ''}".strip() for m in (first, model)
+        )
         raise ConfigError(f"Compared models must share the task, and the targets or a class; got {got}. Call evaluate.")
 
 
 def _read_examples(models: Sequence[TrainedModel], data: Any) -> Any:
     """Return the test examples with the input columns of all models, as a Spark DataFrame or an Arrow table."""
     first = models[0]
-    examples = first._task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
+    examples = first.bound_task.make_examples(convert_frame(data, first.data.spec), first.data.evaluation_spec)
     infos = [model.data for model in models]
     return functools.reduce(drop_null_rows, infos, open_source(examples).read_for(infos))
 

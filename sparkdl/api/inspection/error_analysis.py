@@ -29,7 +29,7 @@ THUMBNAIL_PIXELS = 128
 def sample_rows(scorer: Scorer, data: Any, *, most: int = MAX_ROWS) -> pa.Table:
     """Collect a uniform random sample of labelled rows, bounded by `most` and MAX_BYTES."""
     spec = scorer.data.evaluation_spec
-    data = scorer._task.make_examples(data, spec)
+    data = scorer.bound_task.make_examples(data, spec)
     limit = max(1, min(most, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
     if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
         limit = min(limit, 2 * batch_rows)
@@ -50,7 +50,7 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
         )
     x = rows.rows.x
     predicted = scorer.model.loss.to_predictions(scorer.forward(x))
-    if (analysis := scorer._task.analyze_errors(predicted, rows.rows.y, scorer.data)) is None:
+    if (analysis := scorer.bound_task.analyze_errors(predicted, rows.rows.y, scorer.data)) is None:
         return {"rows": len(x)}
     worst = analysis.worst
     positions = np.flatnonzero(rows.usable)[worst]

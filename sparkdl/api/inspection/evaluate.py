@@ -47,7 +47,7 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     metric_set = replace(metric_set, rows=int(sums[2]) + excluded)  # the third sum counts the evaluated rows
     for warning in metric_set.list_warnings(scorer.data.evaluation_spec.weight is not None):
         log.warning("%s", warning)
-    results = scorer._task.drop_undefined_metrics(metric_set.results(sums))
+    results = scorer.bound_task.drop_undefined_metrics(metric_set.results(sums))
     return results | ({"unseen_label_rows": excluded} if excluded else {})
 
 
@@ -56,7 +56,7 @@ def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
     converted = [convert_argument_to_config(Metric, metric, "metrics") for metric in list_metrics(metrics)]
     for warning in explain_macro_averages(converted, scorer.model.loss, scorer.data.classes):
         log.warning("%s", warning)
-    return tuple(map(scorer._task.adapt_metric, converted))
+    return tuple(map(scorer.bound_task.adapt_metric, converted))
 
 
 def sum_over_data_shards(
@@ -70,7 +70,7 @@ def sum_over_data_shards(
     Returns:
         The sum of the results, and the number of rows excluded because their label is not a known class.
     """
-    examples = scorer._task.make_examples(data, scorer.data.evaluation_spec)
+    examples = scorer.bound_task.make_examples(data, scorer.data.evaluation_spec)
     return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, max_size, workers)
 
 

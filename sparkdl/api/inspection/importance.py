@@ -95,7 +95,7 @@ def permutation_importance(
 
     Values are shuffled within batches of up to 1,024 rows, which are in hash order and therefore unrelated.
     """
-    task = scorer._task
+    task = scorer.bound_task
     task.require_importance()
     examples = task.make_examples(data, scorer.data.evaluation_spec)
     return _measure_importance(scorer, examples, metric, repeats, rows, seed, workers)
@@ -109,8 +109,8 @@ def _measure_importance(
     check_limit("repeats", repeats, MAX_REPEATS)
     columns = map_features_to_input_slices(scorer.data, "importance")
     model = scorer.model
-    metric = metric or find_metric_for_loss(model.loss) or scorer._task.primary_metric
-    adapted = scorer._task.adapt_metric(convert_argument_to_config(Metric, metric, "metric"))
+    metric = metric or find_metric_for_loss(model.loss) or scorer.bound_task.primary_metric
+    adapted = scorer.bound_task.adapt_metric(convert_argument_to_config(Metric, metric, "metric"))
     metrics = MetricSet(model.loss, (adapted,), model.out_shape)
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)

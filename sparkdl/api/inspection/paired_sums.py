@@ -94,13 +94,13 @@ class MultiModelEvaluator:
         cls, models: Sequence[TrainedModel], metrics: tuple[Metric, ...], primary: DataSpec, origin: str
     ) -> MultiModelEvaluator:
         """Create the evaluator. `primary` supplies the label, weight and key columns; `origin` prefixes errors."""
-        task = models[0]._scorer._task
+        task = models[0].scorer.bound_task
         targets = task.merge_targets([m.data for m in models])
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
-        specs = tuple(replace(m._scorer.data.evaluation_spec, **shared_columns) for m in models)
+        specs = tuple(replace(m.scorer.data.evaluation_spec, **shared_columns) for m in models)
         metric_sets = []
         for m in models:
-            shape = m._scorer._task.align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]
+            shape = m.scorer.bound_task.align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]
             loss = m.model.loss
             if isinstance(loss, PerStep):  # entities are decoded from the aligned outputs
                 loss = replace(loss, tags=tuple(map(str, targets.classes)))
@@ -158,7 +158,7 @@ class MultiModelEvaluator:
             y = np.where(y == 1, 1.0, float(is_shuffled))
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
         pairs = zip(self.models, x, strict=True)
-        z = [scorer._task.align_outputs(scorer.forward(rows), scorer.data, self.targets) for scorer, rows in pairs]
+        z = [scorer.bound_task.align_outputs(scorer.forward(rows), scorer.data, self.targets) for scorer, rows in pairs]
         if self.baseline is not None:
             constant = np.repeat(self.baseline, len(y), axis=0)
             z.append(self.task.align_outputs(constant, self.models[0].data, self.targets))

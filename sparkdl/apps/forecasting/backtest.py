@@ -67,5 +67,5 @@ def backtest(
     distances = range(spec.horizon, spec.horizon + cutoffs * step, step)[::-1]
     end = None if per_series else latest
     model = fit(whole.drop_last_steps(rows, distances[0], end), whole.network, spec, **arguments)
-    task = cast(Forecasting, model._task)
+    task = cast(Forecasting, model.bound_task)
     return convert_like(task.backtest(model._network, rows, distances, end, levels), data)

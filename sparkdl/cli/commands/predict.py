@@ -172,7 +172,7 @@ def _score_files(args: argparse.Namespace) -> str:
     model = bind_to_files(open_model(args.model, args.features), args, spark)
     model = model.quantized() if args.int8 else model
     model = model.with_invalid_rows_allowed() if args.skip_invalid else model
-    score = _score_histories if model._task.reads_histories else _score_rows
+    score = _score_histories if model.bound_task.reads_histories else _score_rows
     score(args, model, output, spark)
     return f"predictions: {args.out}"
 
@@ -236,7 +236,7 @@ def _score_without_spark(
     in_place = replaces_input(args.data, args.out)
     with pin_job(output, None, [args.data], args.option, in_place=in_place) as pins:
         target = CopyTarget(output.format.lower(), replaces_input=in_place)
-        files = model._task.open_local_files(model.data, source, target)
+        files = model.bound_task.open_local_files(model.data, source, target)
         if files is None:
             return None
         pins.verify_input()
@@ -333,8 +333,8 @@ def _create_scorer(
         if args.attributions or args.top_k or args.class_probabilities:
             raise ConfigError("--embeddings replaces the predictions. Remove the options that add to them.")
         name = "embedding" if args.prediction == "prediction" else args.prediction
-        return create_extractor(model.to_layers("--embeddings")._scorer, OutputColumns(name, "", unseen=UNSEEN_COLUMN))
-    scorer = model._scorer
+        return create_extractor(model.to_layers("--embeddings").scorer, OutputColumns(name, "", unseen=UNSEEN_COLUMN))
+    scorer = model.scorer
     confidence = args.prediction_probability
     if confidence is None:
         # A table has a fixed schema, and a column that was not asked for must not cause a name clash.

@@ -33,8 +33,8 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if not isinstance(weights, TrainedModel):
         return {}
     model = weights.model
-    net: Any = weights._task.network or model.net
-    loss = None if weights._task.network else unwrap_loss(model.loss)
+    net: Any = weights.bound_task.network or model.net
+    loss = None if weights.bound_task.network else unwrap_loss(model.loss)
     named = [kind.encoder for kind in select_pretrained(weights.data.spec.columns).values() if kind.head]
     if weights._module is not None and weights.data.train_rows:  # `from_pretrained` has bound the columns in the graph
         net = weights.to_torch()

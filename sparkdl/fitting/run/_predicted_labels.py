@@ -28,7 +28,7 @@ def check_predicted_labels(verdict: Verdict, trained: TrainedModel, shards: Shar
     improve on the baseline. `beats_baseline` is then cleared, unless a per-row classifier has a clearly better loss or
     AUC.
     """
-    if not (verdict.beats_baseline and trained._task.is_classification):
+    if not (verdict.beats_baseline and trained.bound_task.is_classification):
         return verdict
     info = trained.data
     baseline = verdict.baseline

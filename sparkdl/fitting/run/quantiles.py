@@ -25,7 +25,7 @@ from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 def calibrate_quantiles(trained: TrainedModel, fit_spec: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
     """Return the model as `Task.calibrate` corrects it. Quantiles, forecasts and anomaly flags need it."""
-    own = trained._task
+    own = trained.bound_task
     split = own.calibration_split
     rows = fit_spec.info.valid_rows if split == "valid" else fit_spec.info.train_rows
     if not rows or trained.stop_reason == INTERRUPTED:

@@ -56,7 +56,7 @@ def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:
     spec = replace(request.spec, valid_fraction=0.0)
     if statistics is None:
         spec = replace(spec, target_statistics=False)
-    if first._task.calibrates:  # the corrections are in units of the scaled targets
+    if first.bound_task.calibrates:  # the corrections are in units of the scaled targets
         spec = replace(spec, **get_target_scaling(first.data, {}))
     checkpoints = request.checkpoints
     if checkpoints is not None:
@@ -84,7 +84,7 @@ def _shorten(plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
 
 def _combine(first: TrainedModel, final: TrainedModel) -> TrainedModel:
     """Return the weights and the encodings of `final` with all that the validation of `first` has found."""
-    model = replace(final.model, loss=first.model.loss) if first._task.calibrates else final.model
+    model = replace(final.model, loss=first.model.loss) if first.bound_task.calibrates else final.model
     verdict = first.verdict and replace(first.verdict, is_refitted=True)
     updates = first.updates + final.updates
     # A fit with the returned spec should validate and choose as this one has.

@@ -76,7 +76,7 @@ def _can_shrink(model: TrainedModel) -> bool:
     the driver's memory.
     """
     info = model.data
-    task = model._task
+    task = model.bound_task
     predicts_rows = task.needs_label and not info.spec.label_position
     is_suited = predicts_rows and not task.calibrates and model.model.loss.comparable
     values = info.train_rows * (math.prod(info.shape) + math.prod(model.model.out_shape))
@@ -89,7 +89,7 @@ def _shrink(model: TrainedModel, loop: FinishedLoop, signals: TrainState) -> tup
     held_out = None if constant is None else predict_held_out(model, loop, train, signals)
     if constant is None or held_out is None:
         return model, ()
-    shrinkage = choose_shrinkage(model.model.loss, held_out, constant, model._task.is_classification)
+    shrinkage = choose_shrinkage(model.model.loss, held_out, constant, model.bound_task.is_classification)
     if shrinkage.scale == 1:
         return model, ()
     params = _scale_output_layers(model, train.x[:VERIFIED_ROWS], shrinkage.center, shrinkage.scale)
@@ -108,7 +108,7 @@ def _predict_smoothed_constant(model: TrainedModel, train: Rows) -> Array:
     """Return the baseline's constant prediction, with class probabilities clipped to at least 0.5 / number of rows."""
     prediction = predict_constant(model.model, model.data, train.y, train.w)
     floor = 0.5 / len(train.y)
-    if not model._task.is_classification or floor <= prediction.min() <= prediction.max() <= 1 - floor:
+    if not model.bound_task.is_classification or floor <= prediction.min() <= prediction.max() <= 1 - floor:
         return prediction
     clipped = prediction.clip(floor, 1 - floor)
     return clipped / clipped.sum() if model.classes and len(clipped) > 1 else clipped

@@ -107,7 +107,7 @@ def _compute_verdict(
     info = fit_spec.info
     split = "valid" if info.valid_rows else "train"
     rows = info.valid_rows or info.train_rows
-    own = trained._task
+    own = trained.bound_task
     if own.measures_baseline:
         recorded = own.select_valid_metrics(recorded)
         if not recorded:

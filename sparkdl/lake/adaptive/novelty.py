@@ -36,7 +36,7 @@ def find_novelty(model: TrainedModel, rows: pa.Table, given: DataSpec) -> Novelt
     """
     if not len(rows):
         return Novelty()
-    scorer = model._scorer
+    scorer = model.scorer
     try:
         with attribute_invalid_rows(model.data.evaluation_spec):
             encoded = scorer.convert_labelled_batch_to_arrays(rows.combine_chunks().to_batches()[0])
@@ -50,7 +50,7 @@ def find_novelty(model: TrainedModel, rows: pa.Table, given: DataSpec) -> Novelt
         return Novelty(misfit=f"{given.label_name} has a new tag")
     if encoded is None or not model.data.classes:
         return Novelty()
-    _, is_known = scorer._task.encode_targets(encoded.rows.y, scorer.data)
+    _, is_known = scorer.bound_task.encode_targets(encoded.rows.y, scorer.data)
     return Novelty(has_new_class=bool((~is_known).sum() >= least))
 
 

@@ -78,7 +78,7 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
     if is_local:
         frames = collect_together(frames)
     rows_in_memory = MAX_LOCAL_BYTES * sum(sizes.values()) / max(size_bytes, 1)
-    sample_rows = min(MAX_SAMPLE_ROWS, MAX_SAMPLE_WORK / max(work, 1), rows_in_memory, model._scorer.max_rows_per_chunk)
+    sample_rows = min(MAX_SAMPLE_ROWS, MAX_SAMPLE_WORK / max(work, 1), rows_in_memory, model.scorer.max_rows_per_chunk)
     older = frames[2] if len(frames) > 2 else None
     return RunRows(frames[0], frames[1], older, sizes, fresh, sample_rows, is_local)
 

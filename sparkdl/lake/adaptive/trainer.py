@@ -123,7 +123,7 @@ class AdaptiveTrainer:
         numbers = () if selection.report.profile is None else selection.report.profile.kinds.numbers
         untyped = () if self._state is None else self._state.refit.untyped
         if production is not None and (
-            production._task.primary_metric != candidate.model._task.primary_metric
+            production.bound_task.primary_metric != candidate.model.bound_task.primary_metric
             or {*untyped} & {*self._list_filled_columns(selection)} - {*numbers}
         ):
             champion = None

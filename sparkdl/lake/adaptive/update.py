@@ -75,7 +75,7 @@ WARM_UP_SHARE = 0.05
 def can_mix(training: TrainingConfig, strategy: Strategy, model: TrainedModel) -> bool:
     """Return whether three networks are cheap to keep, their updates are short, and no calibration depends on them."""
     is_large = model.params.size > MAX_MIXED_PARAMETERS or bool(list_pretrained_features(model.data))
-    return not (model._task.calibrates or is_large or has_own_length(training, strategy))
+    return not (model.bound_task.calibrates or is_large or has_own_length(training, strategy))
 
 
 def has_own_length(training: TrainingConfig, strategy: Strategy) -> bool:
@@ -194,7 +194,7 @@ class Updater:
         config = self.config
         spec = config.data.spec
         monitors = config.training.callbacks or config.checkpoint.keep_best or config.schedule.monitored_metric
-        if not (monitors or model._task.calibrates):
+        if not (monitors or model.bound_task.calibrates):
             spec = apply_defaults(spec, valid_fraction=0.0)
         if get_traits(config.strategy).is_full_batch:
             return {"spec": spec}

@@ -282,7 +282,7 @@ def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
 
 def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:
     """Return the metric by which versions of a model are compared."""
-    return model._task.adapt_metric(config.metric or model._task.primary_metric)
+    return model.bound_task.adapt_metric(config.metric or model.bound_task.primary_metric)
 
 
 def compare_models(
@@ -296,7 +296,7 @@ def compare_models(
     """Measure both models and the baseline. See `evaluate_candidate` for the arguments."""
     models = [challenger] if champion is None else [challenger, champion]
     metric = choose_metric(challenger, config)
-    task = challenger._task
+    task = challenger.bound_task
     groups = config.slices if champion is None else (*config.slices, PARTITION)
     tables = [holdout] if older is None else [holdout, older]
     sums, compute_metric = sum_scores(models, metric, history, tables, describe_baseline(challenger), groups)
@@ -318,7 +318,7 @@ def sum_scores(
 ) -> tuple[list[GroupedMetricSums], MetricFunction]:
     """Score models of any task, and a result of `describe_baseline`, on `tables`. The first is the holdout."""
     holdout = tables[0]
-    if models[0]._task.reads_histories:
+    if models[0].bound_task.reads_histories:
         return sum_holdout_scores(models, history, holdout)
     names = holdout.column_names if isinstance(holdout, pa.Table) else holdout.columns
     groups = [name for name in groups if name != PARTITION or name in names]

@@ -23,7 +23,7 @@ def sum_holdout_scores(
 ) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
     """Score each model's predictions of `holdout` from `history`. The result is that of the other tasks' evaluation."""
     buckets = []
-    tasks = [cast(HistoryTask[Any], model._task) for model in models]
+    tasks = [cast(HistoryTask[Any], model.bound_task) for model in models]
     lost_days = [day for task in tasks for day in task.source.lost_days]  # all models are scored on the same steps
     for model, own in zip(models, tasks, strict=True):
         task = own.with_skipped_partitions(lost_days)

@@ -87,7 +87,7 @@ def list_new_classes(model: TrainedModel, earlier: TrainedModel, recalls: Sequen
     if not earlier.data.classes:  # a model of histories has no scorer either
         return []
     known = {*earlier.data.classes} - {each.label for each in recalls if not each.is_learned}
-    has_probabilities = model._scorer.predicts_probabilities or len(model.model.out_shape) > 1  # per position
+    has_probabilities = model.scorer.predicts_probabilities or len(model.model.out_shape) > 1  # per position
     is_measurable = has_probabilities and model.model.out_shape != (1,)
     return [label for label in model.data.classes if label not in known] if is_measurable else []
 

@@ -62,7 +62,7 @@ def compute_metric_sums_for_models(
 
 def check_same_goal(model: TrainedModel, task: Task) -> None:
     """Raise ConfigError unless a new model of `task` predicts for the same rows or histories as `model`."""
-    old = model._task.describe_goal()
+    old = model.bound_task.describe_goal()
     if old != task.describe_goal():
         raise ConfigError(
             f"The production version was trained on {old}, which cannot be compared with {task.describe_goal()}. Use a "
@@ -72,14 +72,14 @@ def check_same_goal(model: TrainedModel, task: Task) -> None:
 
 def check_models_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, metric: Metric | None) -> None:
     """Raise ConfigError if a new model with this label column and metric cannot be compared with `model`."""
-    stored = (model._task.describe_input(model.data).spec or model.data.spec).label
+    stored = (model.bound_task.describe_input(model.data).spec or model.data.spec).label
     if stored != label:
         raise ConfigError(
             f"The production version predicts {stored!r}, but data.label is {label!r}. Use a different "
             "registry.name for the new model."
         )
     if metric is not None:
-        _create_evaluator([model], model._task.adapt_metric(metric))
+        _create_evaluator([model], model.bound_task.adapt_metric(metric))
 
 
 def _create_evaluator(models: Sequence[TrainedModel], metric: Metric) -> MultiModelEvaluator:

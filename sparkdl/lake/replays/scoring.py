@@ -83,7 +83,7 @@ def _score_partition(
 ) -> ReplayStep:
     own = (step.partition,)
     earlier = listing.partition_values[: listing.partition_values.index(step.partition)]
-    needed = models[0]._task.select_scoring_partitions(earlier, step.partition)
+    needed = models[0].bound_task.select_scoring_partitions(earlier, step.partition)
     window = TrainingWindow(tuple(needed), own, (), own, (), PartitionChanges())
     rows = lake.read_training_window(listing, window, info=models[0].data)
     metric = choose_metric(models[0], rules)

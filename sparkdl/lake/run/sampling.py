@@ -97,5 +97,5 @@ class PartitionSampler:
         budget = min(MAX_SAMPLE_ROWS, MAX_SAMPLE_BYTES / max(row_bytes, 1))
         if self.model is not None:
             work = self.model.model.net.estimate_cost(self.model.model.in_shape).work
-            budget = min(budget, MAX_SAMPLE_WORK / max(work, 1), self.model._scorer.max_rows_per_chunk)
+            budget = min(budget, MAX_SAMPLE_WORK / max(work, 1), self.model.scorer.max_rows_per_chunk)
         return {value: budget / len(values) / counts.get(value, typical) for value in values}

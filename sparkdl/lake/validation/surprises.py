@@ -132,10 +132,12 @@ class SurpriseFinder:
     def _iter_label_reasons(self, new: _Sample, usual: Sequence[_Sample], unseen: Sequence[_Scored]) -> Iterator[str]:
         reference = [sample.scored for sample in usual if sample.scored]
         if self.model and new.scored and reference:
-            scored = _drop_emerging_classes(new.scored, reference) if self.model._task.is_classification else new.scored
+            scored = (
+                _drop_emerging_classes(new.scored, reference) if self.model.bound_task.is_classification else new.scored
+            )
             if reason := _describe_lost_correlation(scored, reference, unseen):
                 yield reason
-            elif self.model._task.is_classification and _has_swapped_classes(new.scored, reference):
+            elif self.model.bound_task.is_classification and _has_swapped_classes(new.scored, reference):
                 yield f"{CONTRADICTION}: the classes seem to be swapped"
         for name in (name for name in self.spec.label_columns if name in self.kinds.numbers):
             values, *others = (sample.columns[name] for sample in (new, *usual))
@@ -190,14 +192,14 @@ def _has_swapped_classes(new: _Scored, learned: Sequence[_Scored]) -> bool:
 
 def _score(model: TrainedModel, table: pa.Table) -> _Scored | None:
     """Predict the rows that have a known label. Return None if there are none, or labels and outputs do not pair up."""
-    scorer = model._scorer
+    scorer = model.scorer
     try:
         encoded = scorer.convert_labelled_batch_to_arrays(table.combine_chunks().to_batches()[0])
     except DataError:  # training reports these rows, or starts from scratch for them
         return None
     if encoded is None:
         return None
-    y, is_known = scorer._task.encode_targets(encoded.rows.y, scorer.data)
+    y, is_known = scorer.bound_task.encode_targets(encoded.rows.y, scorer.data)
     if not is_known.any():
         return None
     y = y[is_known]

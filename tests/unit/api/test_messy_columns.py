@@ -147,7 +147,7 @@ def test_usable_columns_with_a_blemish_give_the_right_model(tmp_path, label):
     require_success(*list_train_arguments(table, tmp_path))
     model = sparkdl.load(tmp_path / "model")
     assert {name: type(kind) for name, kind in model.data.preprocess.column_kinds.items()} == KINDS
-    assert model._scorer._task.name == TASKS[label]
+    assert model.scorer.bound_task.name == TASKS[label]
     assert model.data.train_rows + model.data.valid_rows >= 59
     assert np.isfinite(model.predict(tmp_path / "rows.csv")).all()
     assert np.isfinite(model.evaluate(tmp_path / "rows.csv")["loss"])

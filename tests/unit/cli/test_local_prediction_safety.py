@@ -68,7 +68,7 @@ def test_scoring_in_place_keeps_a_workbook(workbook):
     files = open_file_dataset(DataFiles(str(workbook.parent), options={"sheet": "new"}), info=model.data)
     output = PredictionOutputOptions(str(workbook.parent), "parquet", {}, (), (), True)
     with pytest.raises(ConfigError, match=r"book\.xlsx"):
-        write_local_predictions(model._scorer, files, output, Pins())
+        write_local_predictions(model.scorer, files, output, Pins())
     assert workbook.is_file()
 
 

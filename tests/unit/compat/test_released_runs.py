@@ -78,7 +78,7 @@ def test_fit_continues_from_the_checkpoint(release, name, restore):
 def test_search_runs_only_the_remaining_trial(release, name, restore):
     trials = []
     model = released_runs.search(name, restore("journals"), trials.append).model
-    assert model._task.name == name
+    assert model.bound_task.name == name
     assert [(record.trial.number, record.error) for record in trials] == [(1, None)]
     expected = JOURNALS[release, name]
     np.testing.assert_allclose(trials[0].score, expected["scores"][1], **TOLERANCE)

@@ -97,7 +97,7 @@ def has_periods(info):
 
 
 def encode(model, rows):
-    return model._scorer.apply_to_preprocessed_rows(lambda x: x, pa.table(rows).to_batches())
+    return model.scorer.apply_to_preprocessed_rows(lambda x: x, pa.table(rows).to_batches())
 
 
 def measure(model, rows):

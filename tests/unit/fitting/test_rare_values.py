@@ -213,4 +213,4 @@ def test_the_folder_of_a_recommender_holds_its_items_but_no_user(tmp_path):
     rows = pd.DataFrame({"user": [f"{SECRET}{i // 5}" for i in range(200)], "item": [f"i{i % 13}" for i in range(200)]})
     rows.loc[0, "item"] = "bought once"
     train(tmp_path, rows, "--user", "user", "--item", "item")
-    assert "bought once" in sparkdl.load(tmp_path / "model")._task.catalog.ids.to_pylist()
+    assert "bought once" in sparkdl.load(tmp_path / "model").bound_task.catalog.ids.to_pylist()

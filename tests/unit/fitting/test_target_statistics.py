@@ -70,7 +70,7 @@ def fit_briefly(rows, net="tabular", spec=(), **options):
 def encode(model, rows):
     """Return the statistics (N, groups, 1 + C) that the model reads when it scores rows."""
     return select_statistics(
-        model.data, model._scorer.apply_to_preprocessed_rows(lambda x: x, pa.table(rows).to_batches())
+        model.data, model.scorer.apply_to_preprocessed_rows(lambda x: x, pa.table(rows).to_batches())
     )
 
 

@@ -433,4 +433,4 @@ def count_private_attribute_reads() -> int:
 
 def test_private_attributes_cross_packages_no_more_often_than_before() -> None:
     """Lower this limit when the count falls, and never raise it."""
-    assert count_private_attribute_reads() <= 54
+    assert count_private_attribute_reads() <= 53

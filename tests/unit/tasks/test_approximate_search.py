@@ -86,15 +86,15 @@ def test_an_index_is_built_once_and_follows_the_weights(saved, searches):
     assert searches == [1]
     other = replace(model, params=model.params[::-1].copy())
     assert_close(other.recommend(EVENTS), other.recommend(EVENTS, approximate=False))
-    assert pickle.loads(pickle.dumps(model._task)).state == model._task.state
+    assert pickle.loads(pickle.dumps(model.bound_task)).state == model.bound_task.state
 
 
 def test_longer_lists_reuse_the_index(saved, searches):
     model = sparkdl.load(saved)
     model.recommend(EVENTS[:8], k=2)
-    first = model._task._indexes[False].index
+    first = model.bound_task._indexes[False].index
     longer = model.recommend(EVENTS[:8], k=30)
-    assert model._task._indexes[False].index.serialized is first.serialized
+    assert model.bound_task._indexes[False].index.serialized is first.serialized
     assert read_pairs(longer) == read_pairs(sparkdl.load(saved).recommend(EVENTS[:8], k=30))
 
 

@@ -66,7 +66,7 @@ def test_empty_anonymous_and_disliked_events_teach_nothing(caplog):
 
 
 def test_a_disliked_item_is_not_recommended_again(model):
-    task = Recommendation(replace(SPEC, rating="stars", min_rating=4), model._task.state, model._task.arrays)
+    task = Recommendation(replace(SPEC, rating="stars", min_rating=4), model.bound_task.state, model.bound_task.arrays)
     events = pa.table({"user": [1, 1, 2], "item": [5, 6, 7], "time": [0, 1, 0], "stars": [5, 1, 1]})
     lists = task.recommend(model._network, events, k=40)["recommendations"].to_pylist()
     assert [{*range(40)} - {entry["item"] for entry in each} for each in lists] == [{5, 6}, {7}]
@@ -110,13 +110,13 @@ def test_a_changing_source_is_read_once_and_a_stage_outlives_it(spark, tmp_path)
     events = spark.read.parquet(path).where("pmod(xxhash64(user, current_timestamp()), 5) = 0")
     stage = NeuralNetworkRecommender(timeCol="time", rank=4, maxIter=1, numWorkers=1).fit(events)
     users = sorted(row.id for row in stage.userFactors.collect())
-    assert len(users) == stage.trained.data.train_rows == stage.trained._task.state["users"]
+    assert len(users) == stage.trained.data.train_rows == stage.trained.bound_task.state["users"]
     spark.range(3).selectExpr("id user", "id item", "id time").write.parquet(path, mode="overwrite")
     assert sorted(row.user for row in stage.recommendForAllUsers(1).collect()) == users
 
 
 def test_repeated_calls_share_one_broadcast_with_the_sorted_catalog(model):
-    task = Recommendation(model._task.source, model._task.state, model._task.arrays)
+    task = Recommendation(model.bound_task.source, model.bound_task.state, model.bound_task.arrays)
     digests = set()
     for _ in range(2):
         recommender = task.create_recommender(model._network)
@@ -128,7 +128,7 @@ def test_repeated_calls_share_one_broadcast_with_the_sorted_catalog(model):
 
 def test_with_repeats_the_last_rating_decides(model):
     spec = replace(SPEC, rating="stars", min_rating=4, repeats=True)
-    task = Recommendation(spec, model._task.state, model._task.arrays)
+    task = Recommendation(spec, model.bound_task.state, model.bound_task.arrays)
     events = pa.table(
         {"user": [1] * 6 + [2], "item": [5, 6, 6, 7, 7, 99, 8], "time": range(7), "stars": [5, 5, 1, 1, 5, 1, 1]}
     )
@@ -143,4 +143,4 @@ def test_versions_that_like_other_events_have_other_goals():
 
 def test_an_option_of_forecasts_is_refused(model):
     with pytest.raises(ConfigError, match="--mean does not apply"):
-        model._task.score_frame(model, EVENTS, mean=True)
+        model.bound_task.score_frame(model, EVENTS, mean=True)

@@ -160,7 +160,7 @@ def test_a_wild_network_that_is_right_once_by_chance_gets_little_weight():
 
 def test_the_network_corrects_the_last_value_of_a_walk_and_the_last_season_of_a_cycle(model):
     values = np.array([draw_noise(1, 100, 0)[0].cumsum(), 30 * (np.arange(100) % 7) + draw_noise(1, 100)[0]])
-    task = Forecasting(replace(SPEC, horizon=3), model._task.state)
+    task = Forecasting(replace(SPEC, horizon=3), model.bound_task.state)
     panel = task._build_panel(pa.table(tabulate(DAYS, values)), np.array([0, 100, 200]))
     (windows,) = cut_windows(panel, task.state, np.arange(2), panel.ends)
     to_last, to_season = (np.abs(windows.base - each).sum(axis=1) for each in (windows.last, windows.naive))
@@ -198,7 +198,7 @@ def test_other_shapes_of_table_give_the_same_forecasts(model, tmp_path):
     expected = model.forecast(rows)
 
     def forecast(data, **fields):
-        task = Forecasting(replace(SPEC, **fields), model._task.state)
+        task = Forecasting(replace(SPEC, **fields), model.bound_task.state)
         return task.forecast(model._network, task.open_frame(data)).to_pandas(date_as_object=False)
 
     wide = rows.pivot(index="t", columns="id", values="y")
@@ -261,9 +261,9 @@ def test_the_section_may_omit_the_series():
 
 
 def test_a_fit_of_an_earlier_release_keeps_its_rules(model):
-    saved = model._task.to_json()
+    saved = model.bound_task.to_json()
     earlier = {k: v for k, v in saved["state"].items() if k not in ("is_robust", "is_rarely_negative", "time_format")}
-    task = model._task.limit_state(saved | {"state": earlier})
+    task = model.bound_task.limit_state(saved | {"state": earlier})
     assert task.state == earlier
     examples = task.make_training_examples(pa.table(tabulate(DAYS, draw_noise(1, 100))))
     assert len(examples["targets"][0]) == SPEC.horizon + 3
@@ -353,7 +353,7 @@ def test_partitions_are_no_lost_days_unless_they_and_the_times_are_dates():
 
 
 def test_fine_tuning_upgrades_a_model_of_an_earlier_release(model):
-    earlier = {k: v for k, v in model._task.state.items() if k not in ("is_robust", "is_rarely_negative")}
+    earlier = {k: v for k, v in model.bound_task.state.items() if k not in ("is_robust", "is_rarely_negative")}
     rows = pa.table(tabulate(DAYS, draw_noise(1, 100)))
     assert Forecasting(SPEC).fit_state(rows, Forecasting(SPEC, earlier)).state["is_robust"]
 

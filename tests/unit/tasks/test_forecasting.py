@@ -295,7 +295,7 @@ def test_mase_and_coverage_on_new_series(model):
     scale = scored.id.map(past.groupby("id").y.diff(7).abs().groupby(past.id).mean())
     metrics = model.evaluate(rows, workers=1)
     assert metrics["mase"] == pytest.approx(((scored.y - scored.prediction).abs() / scale).mean(), rel=1e-4)
-    simple = model._task.backtest(model._network, pa.table(rows), [7], None, {}).to_pandas()
+    simple = model.bound_task.backtest(model._network, pa.table(rows), [7], None, {}).to_pandas()
     errors = simple[["trend", "seasonal_naive", "last_value"]].sub(simple.actual, axis=0).abs().div(scale, axis=0)
     assert errors.seasonal_naive.mean() == pytest.approx(((scored.y - scored.naive).abs() / scale).mean())
     assert metrics["baseline_mase"] == pytest.approx(errors.mean().min(), rel=1e-4)

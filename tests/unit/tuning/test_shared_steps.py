@@ -69,7 +69,7 @@ def test_the_sizes_of_a_task_are_searched(name, key):
     case = CASES[name]
     result = search(case.make_rows(400, 0), "tabular", case.spec, {key: [8, 16]}, training={"epochs": 1})
     section, _, field = key.partition(".")
-    assert getattr(result.model._task.source, field) == result.settings[section][field]
+    assert getattr(result.model.bound_task.source, field) == result.settings[section][field]
     assert result.records[0].score != result.records[1].score
     with pytest.raises(ConfigError, match="can be searched"):
         search(case.make_rows(400, 0), "tabular", case.spec, {f"{section}.time": ["t"]})
