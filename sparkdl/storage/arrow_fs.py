@@ -1,4 +1,4 @@
-"""Access to HDFS and object stores through PyArrow, when neither Spark's JVM nor the obstore package is available."""
+"""Access to HDFS and other file systems through PyArrow, when Spark's JVM is not available."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 from pyarrow import fs
 
-from sparkdl.errors import ConfigError
 from sparkdl.storage import files
 from sparkdl.storage.lock import claim_path
 
@@ -21,13 +20,9 @@ class ArrowFiles:
     Args:
         store: URL that every path starts with, such as "s3a://bucket".
         filesystem: The result of `arrow_filesystem` for that URL. Defaults to PyArrow's own configuration.
-        write_refusal: If not empty, `room` and every change raise ConfigError with this message.
     """
 
-    def __init__(
-        self, store: str, *, filesystem: tuple[fs.FileSystem, str] | None = None, write_refusal: str = ""
-    ) -> None:
-        self._write_refusal = write_refusal
+    def __init__(self, store: str, *, filesystem: tuple[fs.FileSystem, str] | None = None) -> None:
         self._fs, prefix = filesystem or fs.FileSystem.from_uri(re.sub(r"^s3[an]:", "s3:", f"{store}/"))
         self._store, self._prefix = store, prefix.rstrip("/")
 
@@ -46,11 +41,9 @@ class ArrowFiles:
 
     def room(self, path: str) -> int:
         """Return `sys.maxsize` as the number of free bytes, because PyArrow cannot query a file system's free space."""
-        self._require_writable()
         return sys.maxsize
 
     def create(self, path: str, data: bytes) -> bool:
-        self._require_writable()
         with claim_path(self, path):  # PyArrow has no conditional writes
             if self.exists(path):
                 return False
@@ -58,7 +51,6 @@ class ArrowFiles:
         return True
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        self._require_writable()
         if self._get_file_info(path).type == fs.FileType.Directory:
             raise files.PathIsFolderError(errno.EISDIR, "Cannot overwrite a folder with a file", path)
         self.mkdirs(posixpath.dirname(path))
@@ -86,11 +78,9 @@ class ArrowFiles:
                 yield files.FileInfo(relative, info.size, (info.mtime_ns or 0) // 10**6)
 
     def mkdirs(self, path: str) -> None:
-        self._require_writable()
         self._fs.create_dir(self._to_arrow_path(path), recursive=True)
 
     def delete(self, path: str) -> None:
-        self._require_writable()
         kind = self._get_file_info(path).type
         if kind == fs.FileType.Directory:
             self._fs.delete_dir(self._to_arrow_path(path))
@@ -98,7 +88,6 @@ class ArrowFiles:
             self._fs.delete_file(self._to_arrow_path(path))
 
     def rename(self, source: str, target: str) -> None:
-        self._require_writable()
         if self.exists(target):
             raise files.PathExistsError(f"Cannot rename {source}: {target} exists.")
         kind, paths = self._get_file_info(source).type, (self._to_arrow_path(source), self._to_arrow_path(target))
@@ -110,10 +99,6 @@ class ArrowFiles:
             # Object stores cannot rename folders, so copy the files one by one.
             fs.copy_files(*paths, source_filesystem=self._fs, destination_filesystem=self._fs)
             self._fs.delete_dir(paths[0])
-
-    def _require_writable(self) -> None:
-        if self._write_refusal:
-            raise ConfigError(self._write_refusal)
 
     def _get_file_info(self, path: str) -> fs.FileInfo:
         return self._fs.get_file_info(self._to_arrow_path(path))

@@ -7,7 +7,6 @@ import os
 import re
 from collections.abc import Mapping
 from datetime import timedelta
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.credentials import redact, redact_text
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 
 S3_SCHEMES = ("s3", "s3a", "s3n")
 OBJECT_SCHEMES = (*S3_SCHEMES, "gs", "abfs", "abfss")
-INSTALL_OBSTORE = "Run pip install obstore boto3"
 RETRIES = {"max_retries": 8, "retry_timeout": timedelta(minutes=2)}
 REQUEST_TIMEOUT = timedelta(minutes=15)  # includes the download of the body, which may be a large checkpoint
 VARIABLE_PREFIXES = {"s3": "AWS_", "ab": "AZURE_", "gs": "GOOGLE_"}  # by the first letters of the scheme
@@ -64,7 +62,7 @@ def is_within(path: str, folder: str) -> bool:
 def open_filesystem(path: str, options: Mapping[str, str] | None = None) -> Files:
     """Return the `Files` implementation for a local path or URL.
 
-    Object stores use obstore if it is installed. All other URLs use PyArrow, which has no conditional writes. If a
+    Object stores use obstore. All other URLs use PyArrow, which has no conditional writes. If a
     classic Spark session is running, its settings for the object store apply.
 
     Args:
@@ -81,32 +79,21 @@ def _open_filesystem(path: str, options: Mapping[str, str] | None, session: Stor
     root = _ROOT.match(path)
     if root is None:
         return LocalFiles()
-    if root[1] in OBJECT_SCHEMES and find_spec("obstore"):
-        session.refuse(session.unsupported, "obstore")
-        settings = {**session.options, **(options or {})}
-        settings = _resolve_s3_settings(root[2], settings) if root[1] in S3_SCHEMES else settings
-        use_profile = root[1] in S3_SCHEMES and _needs_aws_profile(settings)
-        if not use_profile or find_spec("boto3"):  # obstore reads ~/.aws only through boto3
-            prefix = VARIABLE_PREFIXES[root[1][:2]]
-            variables = tuple((name, value) for name, value in os.environ.items() if name.startswith(prefix))
-            refusal = session.describe_refusal(session.unwritable, "obstore")
-            return _create_bucket_client(root[0], tuple(settings.items()), use_profile, variables, refusal)
-    from sparkdl.storage.arrow_fs import ArrowFiles
+    if root[1] not in OBJECT_SCHEMES:
+        from sparkdl.storage.arrow_fs import ArrowFiles
 
-    def describe_variable(name: str) -> str:
-        is_set = root[1] in S3_SCHEMES and (os.environ.get(name) or name.lower() in (options or {}))
-        return f"PyArrow cannot apply {name} to {root[0]}. {INSTALL_OBSTORE}." if is_set else ""
-
-    if message := describe_variable("AWS_PROXY_URL"):
-        raise ConfigError(message)
-    encryption = [session.sources[option] for option in WRITE_OPTIONS if option in session.options]
-    refusal = (
-        session.describe_refusal(session.unwritable, "PyArrow")
-        or session.describe_refusal(encryption, "PyArrow", INSTALL_OBSTORE)
-        or describe_variable("AWS_SERVER_SIDE_ENCRYPTION")
-    )
-    filesystem = _open_arrow_filesystem(f"{root[0]}/", options, session)
-    return ArrowFiles(root[0], filesystem=filesystem, write_refusal=refusal)
+        return ArrowFiles(root[0], filesystem=_open_arrow_filesystem(f"{root[0]}/", options, session))
+    session.refuse(session.unsupported, "obstore")
+    settings = {**session.options, **(options or {})}
+    settings = _resolve_s3_settings(root[2], settings) if root[1] in S3_SCHEMES else settings
+    use_profile = root[1] in S3_SCHEMES and _needs_aws_profile(settings)
+    prefix = VARIABLE_PREFIXES[root[1][:2]]
+    variables = tuple((name, value) for name, value in os.environ.items() if name.startswith(prefix))
+    refusal = session.describe_refusal(session.unwritable, "obstore")
+    try:
+        return _create_bucket_client(root[0], tuple(settings.items()), use_profile, variables, refusal)
+    except ImportError as e:
+        raise ConfigError(f'{redact(root[0])} needs {e.name}. Run pip install "sparkdl-train[cloud]".') from e
 
 
 def _read_session_settings(path: str, options: Mapping[str, str] | None) -> StoreSettings:
@@ -137,7 +124,7 @@ def _open_arrow_filesystem(
         return fs.LocalFileSystem(), os.path.abspath(to_local_path(path))
     session.refuse(session.unsupported, "PyArrow")
     lost = [session.sources[option] for option in session.options if option not in (*S3_BASIC_OPTIONS, *WRITE_OPTIONS)]
-    session.refuse(lost, "PyArrow", f"{INSTALL_OBSTORE}, read data files with Spark")
+    session.refuse(lost, "PyArrow", "Read data files with Spark")
     try:
         if root[1] in S3_SCHEMES:
             settings = _resolve_s3_settings(root[2], {**session.options, **(options or {})})

@@ -97,18 +97,6 @@ def test_a_setting_without_an_equivalent_is_refused_before_anything_is_written(s
     assert s3.read_all() == {"old": b"1"}
 
 
-def test_pyarrow_refuses_to_write_without_the_encryption(spark, s3, configure, monkeypatch):
-    monkeypatch.setattr("sparkdl.storage.filesystems.find_spec", lambda _: None)
-    s3.put("old", b"1")
-    configure(KMS)
-    files = get_session_filesystem(s3.url, spark)
-    assert files.read_bytes(f"{s3.url}/old") == b"1"
-    for ask in (files.room, files.delete, lambda path: files.write_bytes(path, b"2")):
-        with pytest.raises(ConfigError, match=r"fs\.s3a\.encryption\.algorithm.*obstore"):
-            ask(f"{s3.url}/old")
-    assert s3.read_all() == {"old": b"1"}
-
-
 def test_the_proxy_is_used(spark, s3, configure):
     with run_s3_server() as proxy:  # records the request and answers it
         configure({"proxy.host": "127.0.0.1", "proxy.port": proxy.endpoint.rpartition(":")[2]})

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -186,3 +187,9 @@ def test_the_client_options_of_the_environment_apply(s3, monkeypatch, provider):
     with pytest.raises(OSError, match="builder error"):
         open_filesystem(path).size(path)
     assert agents == ["site"]
+
+
+def test_a_missing_client_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "obstore.exceptions", None)
+    with pytest.raises(ConfigError, match=r"gs://bucket needs obstore.*sparkdl-train\[cloud\]"):
+        open_filesystem("gs://bucket/model")
