@@ -1,7 +1,6 @@
 """The image decoder that image features and pretrained encoders share.
 
-With `legacy`, the functions follow the rules that models up to sparkdl 0.2.0 were trained with: the EXIF orientation is
-ignored, and transparency is dropped.
+With `ignores_metadata`, the functions ignore the EXIF orientation and the TIFF tags, and drop transparency.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ def open_reduced_image(
     data: bytes,
     channels: int | None,
     find_scale: Callable[[Size], float] | None,
-    legacy: bool,
+    ignores_metadata: bool,
     pixel_range: PixelRange | None = None,
 ) -> tuple[Any, Size]:
     """Decode the first frame of an image file to an upright 8-bit Pillow image, and return it with the file's size.
@@ -70,14 +69,16 @@ def open_reduced_image(
     with _open_file(data) as file:
         size = None
         if find_scale is not None and file.format in JPEG_FORMATS:
-            is_turned = not legacy and _find_transposition(file) in SWAP_SIDES
+            is_turned = not ignores_metadata and _find_transposition(file) in SWAP_SIDES
             size = file.size if is_turned else file.size[::-1]
             scale = find_scale(size)
             file.draft(None, (math.ceil(scale * file.width), math.ceil(scale * file.height)))
         values = _load_deep_pixels(file, data) if pixel_range else None
         file.load()  # for TIFF, this applies the orientation and removes its tag
-        image = convert_channels(_to_8_bit(file, legacy, values, pixel_range), channels, legacy=legacy)
-        image = image if legacy else _turn_upright(image, file)
+        image = convert_channels(
+            _to_8_bit(file, ignores_metadata, values, pixel_range), channels, ignores_metadata=ignores_metadata
+        )
+        image = image if ignores_metadata else _turn_upright(image, file)
         return image, size or image.size[::-1]
 
 
@@ -120,13 +121,13 @@ def _open_file(data: bytes) -> Iterator[Any]:
         raise InvalidValueError(f"the image cannot be decoded: {e}") from e
 
 
-def convert_channels(image: Any, channels: int | None, *, legacy: bool = False) -> Any:
+def convert_channels(image: Any, channels: int | None, *, ignores_metadata: bool = False) -> Any:
     """Convert an 8-bit Pillow image to 1, 3 or 4 channels. With fewer than 4, transparent areas get a background."""
     if image.mode == "P" and "transparency" in image.info:
         image = image.convert("RGBA")
     mode = MODES[channels or OWN_CHANNELS.get(image.mode, 3)]
     is_transparent = image.mode in ("LA", "PA", "RGBA", "RGBa") or "transparency" in image.info
-    if is_transparent and mode != "RGBA" and not legacy:
+    if is_transparent and mode != "RGBA" and not ignores_metadata:
         image = _add_background(image.convert("RGBA"))
     if image.mode == "LAB":  # Pillow converts it only to RGB
         image = image.convert("RGB")
@@ -195,17 +196,17 @@ def _swap_byte_order(tile: Any) -> Any:
     return rebuild((*tile[:3], (match[1] + OTHER_BYTE_ORDER[match[2]], *others)))
 
 
-def _to_8_bit(file: Any, legacy: bool, deep: Array | None, pixel_range: PixelRange | None) -> Any:
+def _to_8_bit(file: Any, ignores_metadata: bool, deep: Array | None, pixel_range: PixelRange | None) -> Any:
     """Scale an image to 8 bits, where Pillow would clip at 255. `deep` holds its pixels if they are already decoded."""
     if deep is None and not file.mode.startswith(("I", "F")):
         return file
     values = np.asarray(file) if deep is None else deep
-    tags = {} if legacy else getattr(file, "tag_v2", {})
+    tags = {} if ignores_metadata else getattr(file, "tag_v2", {})
     if pixel_range:
         gray = _scale_from_range(values, *pixel_range)
     elif file.mode.startswith("I;16") or (file.mode == "I" and file.format in ("PNG", "PPM")):
         bits = tags.get(BITS_TAG, (16,))[0]
-        holds_8_bits = values.max() <= 255 and not legacy  # scaling would leave solid black
+        holds_8_bits = values.max() <= 255 and not ignores_metadata  # scaling would leave solid black
         gray = (values if holds_8_bits else values >> (bits - 8)).astype(np.uint8)
     else:
         gray = _scale_from_guessed_range(values)
@@ -213,7 +214,7 @@ def _to_8_bit(file: Any, legacy: bool, deep: Array | None, pixel_range: PixelRan
         gray = 255 - gray
     if file.mode == "RGBA":
         gray = np.dstack([gray, file.getchannel("A")])
-    elif "transparency" in file.info and not legacy:
+    elif "transparency" in file.info and not ignores_metadata:
         is_opaque = np.atleast_3d(values != file.info["transparency"]).any(axis=2)
         gray = np.dstack([gray, is_opaque * np.uint8(255)])
     return import_pillow().Image.fromarray(gray)

@@ -1,6 +1,6 @@
 """Settings that the user has omitted, and for which a rule may choose a value.
 
-The released signatures have plain defaults, such as `epochs=10`. An omitted setting therefore holds that value in a
+The public signatures have plain defaults, such as `epochs=10`. An omitted setting therefore holds that value in a
 marked type. The mark is on the value, because only then does it survive `dataclasses.replace`.
 """
 

@@ -109,7 +109,7 @@ class TrainedModel:
         verdict: The model's validation metrics beside a trivial baseline. None after an interrupt, `quantized` or
             `ensemble`.
         settings: Each setting of the fit with its source, and the arguments that repeat the fit. None after `ensemble`,
-            and for a model that a release before 0.6.0 has saved.
+            and for a model that was saved without them.
 
     Example:
         >>> import pandas as pd

@@ -25,13 +25,14 @@ from sparkdl.nn import Layer
 from sparkdl.nn.codec import encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim.registry import SCHEDULES
+from sparkdl.storage.upgrade import OBSOLETE_DATA_KEYS
 from sparkdl.train.config import Training
 
 Settings = dict[str, Any]
 
 # Keys that may change on resumption: they affect only monitoring, work distribution or fault tolerance.
 IGNORED_ON_RESUME = {
-    "data.defaults_version",  # a run keeps its reading options
+    *(f"data.{key}" for key in OBSOLETE_DATA_KEYS),  # a run keeps its reading options
     "data.dtype",  # follows from training.dtype
     "data.target",  # follows from the loss
     "data.task",
@@ -119,7 +120,7 @@ def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[
     """List the first few differences between a checkpoint's hyperparameters (`old`) and the current ones (`new`).
 
     Each message reads "KEY was OLD, is NEW". If a class changed, such as the optimizer, its arguments are not compared.
-    Keys that the checkpoint lacks are normally ignored, because a later release added them.
+    Keys that the checkpoint lacks are normally ignored, because its run could not set them.
     """
     if not old:
         return []

@@ -1,4 +1,4 @@
-"""Normalization of stored configurations, so that those of different releases can be compared."""
+"""Normalization of stored configurations, so that those with different keys can be compared."""
 
 from __future__ import annotations
 

@@ -224,7 +224,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
         field = replace(field, crop_fraction=spec.crop_fraction or 1.0, reduces_jpegs=spec.reading.reduces_jpegs)
         field = replace(field, crops_after_resizing=spec.reading.crops_after_resizing)
-        return replace(field, pixel_range=spec.pixel_range, _is_legacy=not spec.reading.normalizes_images)
+        return replace(field, pixel_range=spec.pixel_range, _ignores_metadata=not spec.reading.normalizes_images)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)

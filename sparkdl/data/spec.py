@@ -668,7 +668,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     unset += [name for name in ("target_statistics", "period_statistics", "spaced_tags") if table[name] is None]
     unset += {"statistics_budget_mb"}.intersection(omitted)
     for name in unset:
-        del table[name]  # which keeps the model readable by releases without these keys
+        del table[name]
     lowered = {"stores_rare_values": True} if spec.min_stored_rows < MIN_STORED_ROWS else {}
     reading = {name: value for name, value in spec.reading._asdict().items() if value or name != "crops_after_resizing"}
     return {"spec": table, "omitted": omitted, "reading": reading, **lowered}

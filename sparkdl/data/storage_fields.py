@@ -76,8 +76,8 @@ class StorageField:
     crops_after_resizing: bool = dataclasses.field(default=False, kw_only=True)
     pixel_range: PixelRange | None = dataclasses.field(default=None, kw_only=True)
     payloads: Literal["none", "files", "originals"] = dataclasses.field(default="none", kw_only=True)
-    # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
-    _is_legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
+    # Whether the EXIF orientation and transparency of images are ignored.
+    _ignores_metadata: bool = dataclasses.field(default=False, kw_only=True, repr=False)
 
     @property
     def name(self) -> str:
@@ -88,7 +88,7 @@ class StorageField:
     def view(self) -> ImageView:
         """How images or masks are fitted to `shape`."""
         size = (self.shape[0], self.shape[1]) if self.shape else None
-        decoding = self._is_legacy, self.reduces_jpegs, self.pixel_range, self.crops_after_resizing
+        decoding = self._ignores_metadata, self.reduces_jpegs, self.pixel_range, self.crops_after_resizing
         return ImageView(size, self.channels, self.resize, self.crop_fraction, *decoding)
 
     @property

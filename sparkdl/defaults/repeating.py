@@ -18,6 +18,7 @@ from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA, ModelConfig, allow_model_function_import
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError
+from sparkdl.storage.upgrade import OBSOLETE_DATA_KEYS
 from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.base import Callback
@@ -74,8 +75,8 @@ def _record_argument(name: str, value: Any) -> Any:
 def _dump_spec(spec: DataSpec) -> dict[str, Any]:
     """Return the sections of a configuration that describe the columns."""
     name, section = choose_task(spec, None).get_column_section(spec)
-    version = {key: value for key, value in spec.to_dict().items() if key == "defaults_version"}
-    return {"data": version} | {name: section.to_dict()}
+    obsolete = {key: value for key, value in spec.to_dict().items() if key in OBSOLETE_DATA_KEYS}
+    return {"data": obsolete} | {name: section.to_dict()}
 
 
 def _build_spec(sections: Mapping[str, Any]) -> DataSpec:

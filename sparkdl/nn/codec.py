@@ -1,8 +1,9 @@
 """Serialization of layers, losses and initializers to and from JSON-compatible dicts.
 
 An object is stored as `{"kind": "conv2d", "filters": 8, ...}`, with the fields that differ from their defaults. A
-custom class is stored with its module, as `{"kind": "my_layers:Scale"}`, and must be defined before loading. Stored
-data imports only the modules of registered kinds, and runs nothing but constructors.
+custom class is stored with its module, as `{"kind": "my_layers:Scale"}`, and must be defined before loading.
+`{"kind": ":scale"}` names a custom class of any module. Stored data imports only the modules of registered kinds, and
+runs nothing but constructors.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from sparkdl._base.text import format_suggestion
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.losses.basic import Loss
-from sparkdl.storage.upgrade import FIRST_KINDS, KINDS_BY_PATH
+from sparkdl.storage.upgrade import KINDS_BY_PATH
 
 CustomClasses = Mapping[str, type] | Iterable[type]
 
@@ -170,11 +171,13 @@ PARTS = LazyRegistry[type[Any]]({"input": Input}) | _register(
     "operators.guards:Branch",
 )
 # Built-in tasks also store classes of their own, which configurations cannot name.
-_STORED_LAYERS = LAYERS | {"denoiser": "sparkdl.apps.anomalies.network:Denoiser"}
-_STORED_LOSSES = LOSSES | {
-    "denoising_loss": "sparkdl.apps.anomalies.network:DenoisingLoss",
-    "forecast_loss": "sparkdl.apps.forecasting.loss:ForecastLoss",
-}
+_STORED_LAYERS = LAYERS | LazyRegistry[type[Any]]({"denoiser": "sparkdl.apps.anomalies.network:Denoiser"})
+_STORED_LOSSES = LOSSES | LazyRegistry[type[Any]](
+    {
+        "denoising_loss": "sparkdl.apps.anomalies.network:DenoisingLoss",
+        "forecast_loss": "sparkdl.apps.forecasting.loss:ForecastLoss",
+    }
+)
 BUILT_IN = _STORED_LAYERS | _STORED_LOSSES | INITIALIZERS | PARTS
 _LOSS_PARTS = _STORED_LOSSES | _register("containers.operator_graph:OperatorGraph") | PARTS
 
@@ -196,20 +199,18 @@ def encode(obj: object) -> dict[str, Any]:
         >>> encode(nn.Dense(3, bias=False))
         {'kind': 'dense', 'units': 3, 'bias': False}
     """
-    family = _build_class_registry(BUILT_IN, None, None, legacy=False)
+    family = _build_class_registry(BUILT_IN, None, None)
     data: dict[str, Any] = Schema({Layer: family}, tagged=family, omit_defaults=True).dump(obj, Layer)
     return data
 
 
-def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *, legacy: bool = False) -> Layer:
+def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None) -> Layer:
     """Rebuild a layer from the output of `encode`.
 
     Args:
         data: The encoded layer.
         custom: Custom classes, as a list or as a dict keyed by kind. Classes that are not given here are looked up
             among those already defined in this process.
-        legacy: Whether the first release wrote the data. It stored custom classes without their module, so a kind such
-            as "clip" then means the user's class, not the built-in layer that was added later.
 
     Returns:
         The layer.
@@ -217,19 +218,18 @@ def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_class_registry(_STORED_LAYERS | INITIALIZERS | PARTS, None, custom, legacy)
-    schema = Schema({Layer: _build_class_registry(_STORED_LAYERS, Layer, custom, legacy)}, tagged=nested)
+    nested = _build_class_registry(_STORED_LAYERS | INITIALIZERS | PARTS, None, custom)
+    schema = Schema({Layer: _build_class_registry(_STORED_LAYERS, Layer, custom)}, tagged=nested)
     layer: Layer = schema.convert(Layer, data, ConfigLocation("", "layer", python=True))
     return layer
 
 
-def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *, legacy: bool = False) -> Loss:
+def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None) -> Loss:
     """Rebuild a loss from the output of `encode`.
 
     Args:
         data: The encoded loss.
         custom: Custom classes, as a list or as a dict keyed by kind.
-        legacy: Whether the data is in the format of sparkdl's first release; see `decode_layer`.
 
     Returns:
         The loss.
@@ -237,21 +237,20 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_class_registry(_LOSS_PARTS, None, custom, legacy)
-    schema = Schema({Loss: _build_class_registry(_STORED_LOSSES, Loss, custom, legacy)}, tagged=nested)
+    nested = _build_class_registry(_LOSS_PARTS, None, custom)
+    schema = Schema({Loss: _build_class_registry(_STORED_LOSSES, Loss, custom)}, tagged=nested)
     loss: Loss = schema.convert(Loss, data, ConfigLocation("", "loss", python=True))
     return loss
 
 
 def _build_class_registry(
-    built_in: LazyRegistry[type[Any]], base: type | None, custom: CustomClasses | None, legacy: bool
+    classes: LazyRegistry[type[Any]], base: type | None, custom: CustomClasses | None
 ) -> ClassRegistry:
     """Build the registry that maps stored class names to built-in and custom classes.
 
     Custom classes must derive from `base`. If `base` is None, layers, losses and initializers are all allowed.
     """
     supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
-    classes = {kind: built_in[kind] for kind in built_in if kind in FIRST_KINDS} if legacy else built_in
 
     def find_custom_class(stored_name: str, location: ConfigLocation) -> type:
         if (kind := KINDS_BY_PATH.get(stored_name, "")) in classes:
@@ -261,8 +260,8 @@ def _build_class_registry(
         for key, cls in supplied.items():
             if key in (stored_name, name, to_snake_case(name)) or (module and cls.__name__ == name):
                 return cls
-        argument = "losses" if built_in is _STORED_LOSSES or built_in is _LOSS_PARTS else "layers"
-        if not module and not legacy:
+        argument = "losses" if classes is _STORED_LOSSES or classes is _LOSS_PARTS else "layers"
+        if ":" not in stored_name:
             suggestion = format_suggestion(stored_name, sorted(classes), noun="kinds")
             raise ConfigError(f"{location.key}: unknown kind {stored_name!r}. {suggestion}")
         candidates = [cls for cls in _list_candidate_classes(module, qualname) if _is_loadable_class(cls, base)]

@@ -120,7 +120,7 @@ class HubModel:
 
     def _find_cached_listing(self) -> dict[str, Any] | None:
         revision = self._requested or "main"
-        for saved_as in (revision, "main"):  # earlier releases did not save a listing under its commit
+        for saved_as in (revision, "main"):  # a cache may lack the listing under its commit
             with suppress(OSError, ValueError):
                 listing = dict(json.loads(self._get_listing_path(saved_as).read_bytes()))
                 if revision in (saved_as, listing["commit"]) and self._find_first_file(listing["commit"]):

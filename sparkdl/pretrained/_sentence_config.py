@@ -63,7 +63,7 @@ def read_configs(source: ModelSource) -> Options:
             configs[filename] = options
     if options := source._read_added_json(MODEL_CONFIG):
         configs[MODEL_CONFIG] = options
-    if not source._is_legacy:
+    if not source._skips_options:
         _check_configs(configs)
     return configs
 

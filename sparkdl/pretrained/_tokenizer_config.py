@@ -94,8 +94,8 @@ def build_definition(source: ModelSource, options: Options, config: Options, low
     return str(tokenizer.to_str())
 
 
-def build_legacy_definition(source: ModelSource, options: Options) -> str:
-    """Return the tokenizer.json of checkpoints with version 1 of the preprocessing, which applies fewer options."""
+def build_basic_definition(source: ModelSource, options: Options) -> str:
+    """Return a tokenizer.json that applies only the basic options of the model."""
     chinese = options.get("tokenize_chinese_chars", True)
     accents = options.get("strip_accents")
     definition = _read_definition(source, is_wordpiece=True, handle_chinese_chars=chinese, strip_accents=accents)

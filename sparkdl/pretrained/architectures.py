@@ -82,8 +82,8 @@ class Architecture(NamedTuple):
         processor: The class of the tokenizer or the image processor, if the model's files name none.
         settings: A regular expression of the keys in config.json that `build` applies or checks, or that have no
             effect. Any other key that may change the computation must be disabled; see `registry.check_config`.
-        is_strict: Whether such unknown keys are rejected. It is false for families whose unknown keys an earlier
-            release ignored.
+        is_strict: Whether such unknown keys are rejected. It is false for families whose stored models may
+            have unknown keys.
         unused: A regular expression of further tensors that only pretraining uses.
         rename: Maps a tensor's name in another checkpoint format to the name that `build` uses.
         adapt_tensors: Fits config.json and the tensors to an image size, in place.

@@ -32,7 +32,7 @@ class ImageProcessor:
         resample: Number of the Pillow filter: 2 is bilinear and 3 is bicubic.
         squash: Scale both sides to `shorter_side` before the center is cropped.
         round_offset: Round the offset of the crop, as torchvision does. transformers rounds it down.
-        legacy: Ignore the EXIF orientation and drop transparency, as models up to sparkdl 0.2.0 expect.
+        legacy: Ignore the EXIF orientation and drop transparency.
         pixel_range: The values that become black and white in files of more than 8 bits. By default, it is guessed for
             each file.
         draft: Decode large JPEG files at a reduced size, and resize only the center. This changes the pixels slightly.
@@ -58,9 +58,6 @@ class ImageProcessor:
             if image is not None:
                 pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy, self.pixel_range, find_scale)))
         return pixels
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(vars(self._from_record(state)))
 
     def _find_draft_scale(self, size: Size) -> float:
         return min(1.0, DRAFT_MARGIN * (self.shorter_side or self.size) / min(size))
@@ -90,23 +87,23 @@ class ImageProcessor:
 
     @classmethod
     def _from_record(cls, record: Mapping[str, Any]) -> ImageProcessor:
-        """Rebuild a stored processor. Releases up to 0.2.0 did not store `legacy`."""
+        """Rebuild a stored processor. A record without the key `legacy` ignores the metadata."""
         return cls(**{"legacy": True, **record})
 
-    def to_legacy(self) -> ImageProcessor:
-        """Return the processor that sparkdl 0.2.0 built for the same model."""
+    def to_basic(self) -> ImageProcessor:
+        """Return a processor that ignores the metadata of files, and crops only below `UNCROPPED_SIZE`."""
         shorter_side = self.shorter_side if self.size < UNCROPPED_SIZE else None
         return ImageProcessor(self.size, shorter_side, self.resample, legacy=True)
 
 
 def describe_processor(processor: Any) -> dict[str, Any]:
-    """Return the settings of a tokenizer or an image processor, without the unset keys that earlier releases reject."""
+    """Return the settings of a tokenizer or an image processor, without the optional keys that are unset."""
     return {key: value for key, value in asdict(processor).items() if value or key not in ("pixel_range", "draft")}
 
 
 def _open_rgb(
     value: bytes | Array,
-    legacy: bool,
+    ignores_metadata: bool,
     pixel_range: PixelRange | None,
     find_scale: Callable[[Size], float] | None = None,
 ) -> Any:
@@ -116,8 +113,8 @@ def _open_rgb(
         if value.dtype != np.uint8 or value.ndim < 2 or value.shape[2:] not in ((), (1,), (3,), (4,)) or not value.size:
             raise DataError(f"Pixels must be uint8 of shape (H, W) or (H, W, C); got {value.dtype} {value.shape}.")
         image = pillow.fromarray(value[:, :, 0] if value.shape[2:] == (1,) else value)
-        return convert_channels(image, 3, legacy=legacy)
+        return convert_channels(image, 3, ignores_metadata=ignores_metadata)
     try:
-        return open_reduced_image(value, 3, find_scale, legacy, pixel_range)[0]
+        return open_reduced_image(value, 3, find_scale, ignores_metadata, pixel_range)[0]
     except ValueError as e:
         raise DataError(f"The encoder cannot decode an image: {e}.") from e

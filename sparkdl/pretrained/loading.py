@@ -27,8 +27,8 @@ from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained._tokenizer_config import (
     TOKENIZER_CONFIG,
     add_prefix_space,
+    build_basic_definition,
     build_definition,
-    build_legacy_definition,
     fit_to_embeddings,
 )
 from sparkdl.pretrained.adapters import describe_adapted_model, merge_adapter
@@ -287,7 +287,7 @@ def _read_tokenizer(
     options = configs[TOKENIZER_CONFIG] = source.read_json(TOKENIZER_CONFIG) or {}
     sentence = configs.get(_sentence_config.SENTENCE_CONFIG, {})
     lengths = [sentence.get("max_seq_length"), options.get("model_max_length")]
-    if not source._is_legacy:
+    if not source._skips_options:
         overrides = sentence.pop("tokenizer_args", sentence.pop("processor_kwargs", None)) or {}
         options |= overrides
         lengths = [overrides.get("model_max_length"), *lengths, options.get("max_len")]
@@ -297,8 +297,8 @@ def _read_tokenizer(
         raise InvalidValueError(f"max_length must be an integer from {MIN_LENGTH} to {limit}; got {max_length!r}")
     options["model_max_length"] = sentence["max_seq_length"] = max_length
     lowercase = bool(sentence.get("do_lower_case"))
-    if source._is_legacy:
-        return Tokenizer(build_legacy_definition(source, options), max_length, lowercase)
+    if source._skips_options:
+        return Tokenizer(build_basic_definition(source, options), max_length, lowercase)
     # Without a space before every word, transformers cannot give a list of words the tokens of their text.
     is_new_tagger = head == "words" != heads.find_head(configs[CONFIG])
     adds_space = is_new_tagger and get_family(configs[CONFIG]).needs_prefix_space and source.adds_prefix_space

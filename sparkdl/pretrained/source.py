@@ -46,10 +46,15 @@ class ModelSource:
     """
 
     def __init__(
-        self, name: str, revision: str | None, *, _contents: dict[str, bytes] | None = None, _is_legacy: bool = False
+        self,
+        name: str,
+        revision: str | None,
+        *,
+        _contents: dict[str, bytes] | None = None,
+        _skips_options: bool = False,
     ) -> None:
         self.name = name
-        self._is_legacy = _is_legacy  # for checkpoints with version 1 of the text preprocessing
+        self._skips_options = _skips_options  # of the tokenizer and of sentence-transformers
         self.adds_prefix_space = True  # to a new RoBERTa tagger's text; false for checkpoints with version 2
         self._hub = HubModel(name, revision)
         self._digest = hashlib.sha256()
@@ -152,7 +157,7 @@ class ModelSource:
     def _read_added_json(self, filename: str) -> dict[str, Any]:
         """Parse an optional file that version 1 of the text preprocessing neither read, hashed nor downloaded."""
         is_available = self._has(filename) or (self._base and self._base._has(filename))
-        return {} if self._is_legacy or not is_available else dict(self.read_json(filename) or {})
+        return {} if self._skips_options or not is_available else dict(self.read_json(filename) or {})
 
     def _describe_offline_gaps(self) -> str:
         return f" {self._hub.describe_gaps()}" if self._hub.gaps else ""

@@ -86,7 +86,7 @@ class Tokenizer(SharedDefinition):
         prompt: Text that is put before each text. Missing and blank texts stay missing.
         truncation_side: The end from which a long text loses tokens, "right" or "left".
         split_special_tokens: Whether a special token inside a text, such as "[SEP]", is treated as ordinary text.
-        version: The rules by which the model's files were read. Version 1, up to sparkdl 0.2.0, ignored some options.
+        version: The rules by which the model's files were read. Version 1 ignores some options.
             Version 3 is that of a new byte-level tagger, which also reads a space before the first word.
     """
 

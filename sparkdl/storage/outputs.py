@@ -215,7 +215,7 @@ def _is_complete(files: Files, path: str, names: Collection[str]) -> bool:
 
 
 def _list_earlier_remains(files: Files, path: str, kinds: str = "old-|new-") -> list[str]:
-    """List the backups and drafts that a stopped writer of release 0.9.0 or earlier has left beside a folder."""
+    """List the backups and drafts that a stopped writer has left beside a folder, as hidden siblings."""
     folder, name = posixpath.split(path)
     pattern = re.compile(rf"\.{re.escape(name)}\.({kinds})?[0-9a-f]{{8}}")
     with suppress(OSError):  # users often may not list the parent of their own folder

@@ -6,8 +6,9 @@ docs/upgrading.md lists the formats.
 from __future__ import annotations
 
 import copy
+import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from sparkdl.errors import ModelFormatError, SparkdlError
@@ -15,6 +16,9 @@ from sparkdl.errors import ModelFormatError, SparkdlError
 log = logging.getLogger(__name__)
 
 LAST_VERSION = 10  # releases up to 0.9.0 numbered their defaults, in `data.defaults_version`
+OBSOLETE_DATA_KEYS = ("defaults_version",)  # which `DataSpec` accepts, because stored configurations hold them
+# The keys of [data] and its columns that 0.7.0 lacked, with their defaults.
+NEWER_KEYS: dict[str, Any] = {"tag_names": [], "lora_rank": 0, "joined": [], "prompt_format": "auto"}
 # The dotted configuration key in a stored file, and today's name within the same section.
 RENAMED_KEYS = {
     "evaluation.certainty": "confidence",
@@ -124,9 +128,9 @@ def convert_defaults_version(version: int | None) -> dict[str, Any]:
     return options | {"max_irregular_classes": 100} if version == 1 else options
 
 
-def warn_of_defaults_version(version: int | None) -> None:
-    """Warn that an earlier value of `data.defaults_version` no longer selects the hyperparameters."""
-    if version is not None and version < LAST_VERSION:
+def warn_of_obsolete_keys(spec: Any) -> None:
+    """Warn that an earlier `defaults_version` in a `DataSpec` no longer selects the hyperparameters."""
+    if (version := spec.defaults_version) is not None and version < LAST_VERSION:
         log.warning(
             "data.defaults_version = %d selects only how rows are read and split. The network and the training get "
             "today's defaults, so set the values that matter to you, and remove the key",
@@ -137,6 +141,35 @@ def warn_of_defaults_version(version: int | None) -> None:
 def upgrade_toml(config: Mapping[str, Any]) -> dict[str, Any]:
     """Upgrade the only renamed key that `to_toml()` has written: that of a searched strategy, in 0.2.0."""
     return {**config, **_upgrade_config({"strategy": config["strategy"]})} if "strategy" in config else dict(config)
+
+
+def find_stored_target_scale(net: Mapping[str, Any]) -> tuple[tuple[float], tuple[float]] | None:
+    """Return the target mean and standard deviation in the last layer of an early `tabular` network, or else None."""
+    layers = {kind: key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
+    if not {"affine", "members"} <= layers.keys():
+        return None
+    return (net[f"{layers['affine']}.shift"],), (net[f"{layers['affine']}.scale"],)
+
+
+def upgrade_run_settings(before: dict[str, Any], now: Mapping[str, Any]) -> None:
+    """Add the encoding that releases up to 0.9.0 assumed to an interrupted retraining run, if `now` names it."""
+    if now["lake"].get("options", {}).get("encoding") == "cp1252":
+        before["lake"].setdefault("options", {}).setdefault("encoding", "cp1252")
+
+
+def iter_unstored_identities(identity: str) -> Iterator[str]:
+    """Yield the identities that 0.7.0, which stored only their hash, may have given to a retraining run."""
+    *data, settings = json.loads(identity)
+    if "defaults_version" not in settings["data"]:  # which that release listed as omitted
+        settings["data"]["defaults_version"] = settings["omitted"].setdefault("data", {})["defaults_version"] = 2
+    for table in (settings["data"], *settings["data"].get("columns", {}).values()):
+        unset = [key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default]
+        for key in unset:
+            del table[key]
+    yield json.dumps([*data, settings], sort_keys=True)
+    if settings["omitted"].get("loss", {}).pop("group_size", None):  # which text pairs did not list as omitted
+        settings["omitted"] = {section: keys for section, keys in settings["omitted"].items() if keys}
+        yield json.dumps([*data, settings], sort_keys=True)
 
 
 def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
@@ -150,7 +183,21 @@ def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_model(model: dict[str, Any]) -> dict[str, Any]:
+    if "history" not in model and "inputs" not in model:  # the first release wrote neither key
+        model |= {key: _mark_custom_kinds(model[key]) for key in model.keys() & {"net", "loss"}}
     return model | {"data": _mark_text_columns(model["data"], model.get("sparkdl_version"))}
+
+
+def _mark_custom_kinds(value: Any) -> Any:
+    """Copy a layer or loss of the first release, and write its custom kinds as ":kind", a class of any module."""
+    if isinstance(value, list):
+        return [_mark_custom_kinds(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    marked = {key: _mark_custom_kinds(item) for key, item in value.items()}
+    if isinstance(kind := value.get("kind"), str) and kind not in FIRST_KINDS and ":" not in kind:
+        marked["kind"] = f":{kind}"
+    return marked
 
 
 def _mark_text_columns(data: Any, release: str | None) -> Any:

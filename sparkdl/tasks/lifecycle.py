@@ -206,7 +206,7 @@ class TaskLifecycle:
         return self
 
     def limit_state(self, saved: Mapping[str, Any]) -> Self:
-        """Drop what the release that wrote `saved`, a result of `to_json`, did not learn, so that its fit resumes."""
+        """Drop the learned state that `saved`, a result of `to_json`, lacks, so that its fit resumes."""
         return self
 
     def to_tensors(self) -> dict[str, Array]:

@@ -84,7 +84,7 @@ log = logging.getLogger(__name__)
 
 MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
-# The saved settings, which searches of earlier releases lack, with their fields in `Inference`.
+# The saved settings with their fields in `Inference`. A missing one is false.
 INFERENCE_KEYS = {
     f"data.{name}": name for name in ("infers_kinds", "marks_ambiguous", "reads_units", "adds_statistics")
 }

@@ -77,8 +77,8 @@ class TrialFactory:
         start: The initial weights.
         free: The Spark task slots or local cores available to the search.
         frozen: Glob patterns of parameters that are not trained.
-        follows_fit: Whether a trial is planned like a fit. Journals up to sparkdl 0.3.0 hold trials of one network that
-            a single worker trained by gradient descent, whatever the strategy.
+        follows_fit: Whether a trial is planned like a fit. Otherwise it has one network, which a single worker
+            trains by gradient descent, whatever the strategy.
     """
 
     settings: TrialSettings

@@ -64,6 +64,6 @@ def to_files(pixels, masks):
     return pa.table({"x": list(map(encode, pixels)), "y": list(map(encode, masks))})
 
 
-def decode_image(file, channels, size=None, resize="none", *, legacy=False):
+def decode_image(file, channels, size=None, resize="none", *, ignores_metadata=False):
     """Decode the bytes of an image file to uint8 pixels (H, W, C), as a fit does."""
-    return ImageView(size, channels, resize, legacy=legacy).render(file)[0]
+    return ImageView(size, channels, resize, ignores_metadata=ignores_metadata).render(file)[0]

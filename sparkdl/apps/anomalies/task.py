@@ -43,7 +43,7 @@ from sparkdl.train.metrics.function import FunctionMetric
 MAX_DIM = 32
 MIN_BOUND = 6.0  # standard deviations
 PRIOR = 0.6
-PLAIN_PRIOR = 0.002  # of a network that only restores its values, as those of 0.3.0 do
+PLAIN_PRIOR = 0.002  # of a network that only restores its values
 YEAR = 360 * 1440 * MINUTE
 LABELS = {"1": 1.0, "1.0": 1.0, "true": 1.0, "0": 0.0, "0.0": 0.0, "false": 0.0, None: UNKNOWN, "nan": UNKNOWN}
 

@@ -120,7 +120,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         return self._normalize_keys(super().open_frame(data, is_complete=is_complete))
 
     def _normalize_keys(self, rows: Frame) -> Frame:
-        """Normalize the series' ids, unless the model is from a release that told "a" from "a "."""
+        """Normalize the series' ids, unless the model tells "a" from "a "."""
         return normalize_keys(rows, self.source.keys) if self.state.get("normalizes_keys", not self.state) else rows
 
     def tabulate_outcomes(self, rows: Frame, partition: str) -> Frame:
@@ -152,7 +152,7 @@ class Forecasting(HistoryTask[TimeSeries]):
             task = type(self)(self.source, fit_state(reshape(data, self.source, time_format), self._long, time_format))
         elif replace(previous.source, **{key: getattr(self.source, key) for key in CHANGEABLE}) == self.source:
             series = sum(summarize(previous.reshape(data), self._long, _count_series))
-            # The weights of 0.3.0 suit the robust method too, because its windows have the same layout.
+            # The weights of a plain model suit the robust method too, because its windows have the same layout.
             task = type(self)(self.source, previous.state | {"series": max(series, 1), "is_robust": True})
         else:
             raise ConfigError(f"The model to start from was trained with {previous.source}; got {self.source}.")

@@ -60,12 +60,12 @@ class Windows(NamedTuple):
 
 
 def is_robust(state: Mapping[str, Any]) -> bool:
-    """Return whether a model uses the calendar, spike removal and the simple forecasts, which 0.3.0 lacked."""
+    """Return whether a model uses the calendar, spike removal and the simple forecasts."""
     return bool(state.get("is_robust"))
 
 
 def expects_walks(state: Mapping[str, Any]) -> bool:
-    """Return whether a forecaster's simple forecasts allow for random walks. Models of 0.4.0 lack the flag."""
+    """Return whether a forecaster's simple forecasts allow for random walks."""
     return bool(state.get("expects_walks"))
 
 

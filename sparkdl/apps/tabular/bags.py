@@ -185,7 +185,7 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
         return None
     task = loop.planned
     settings = flatten_settings(model=task.model.net, optimizer=task.optimizer, schedule=task.schedule)
-    settings = {key: value for key, value in settings.items() if not key.endswith(".trim")}  # which 0.6.0 lacks
+    settings = {key: value for key, value in settings.items() if not key.endswith(".trim")}  # which stored digests omit
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     about = loop.checkpoints.about
     given = {k: v for k, v in about.get("bag_settings", about["settings"]).items() if not k.startswith("strategy.")}

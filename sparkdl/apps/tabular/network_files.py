@@ -56,7 +56,7 @@ class NetworkFiles:
             tensors = from_safetensors(data)
             network = TrainedNetwork(tensors["params"], int(tensors["epoch"].item()), 0)
             metadata = read_metadata(data)
-            run = json.loads(metadata.get("run", "null")) or self.run  # releases up to 0.7.0 stored only the digest
+            run = json.loads(metadata.get("run", "null")) or self.run  # a file may hold only the digest
         except (OSError, KeyError, ValueError):
             return None
         is_intact = metadata.get("digest") == _compute_digest(run, job, network)
@@ -85,5 +85,5 @@ def _compute_digest(run: object, job: object, network: TrainedNetwork) -> str:
 
 
 def _differs(stored: Any, now: Any) -> bool:
-    """Return whether a stored setting differs from its current value, ignoring keys added by later releases."""
+    """Return whether a stored setting differs from its current value, ignoring keys that the stored run lacks."""
     return bool(describe_hyperparameter_changes(stored, now) if isinstance(now, dict) else stored != now)

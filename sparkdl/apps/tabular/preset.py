@@ -81,7 +81,7 @@ def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[s
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}
     keys = {name: f"{kinds[kind]}.{key}" for kind, (name, key) in sources.items() if kind in kinds}
     sizes = {name: saved_network_config[key] for name, key in keys.items()}
-    if "table_embedding" in kinds:  # a network of 0.4.0 lacks the key
+    if "table_embedding" in kinds:  # a stored network may lack the key
         sizes["frequency_scale"] = saved_network_config.get(f"{kinds['table_embedding']}.frequency_scale", 0.0)
     stored = {name: saved_network_config.get(f"{SAVED_SIZES}.{name}") for name in ("bags", "frequency_scale")}
     sizes = {name: value for name, value in stored.items() if value is not None} | sizes

@@ -119,8 +119,8 @@ def keep_checkpoint_pairing(
 ) -> list[str]:
     """Return the prefixes with which a checkpoint was trained, and warn if a column has another's encoder.
 
-    Checkpoints omit frozen weights, so each layer must get the same ones again. Up to sparkdl 0.2.0, no prefixes were
-    recorded, and the columns were paired with the layers in forward order.
+    Checkpoints omit frozen weights, so each layer must get the same ones again. If no prefixes are
+    recorded, the columns are paired with the layers in forward order.
     """
     used = list(recorded or find_encoders(net, info.shape))
     if used == matched or sorted(used) != sorted(matched):

@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 
 UNSEEN_COLUMN = "__sparkdl_unseen"
 INCREMENTAL_OPTIONS = ("readchangefeed", "start-snapshot-id")
-# Earlier releases wrote a Parquet folder for every other suffix.
+# With any other suffix, an existing table or Parquet folder keeps its format.
 ORIGINAL_SUFFIXES = (".csv", ".parquet", ".jsonl")
 
 

@@ -52,7 +52,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
     optional = "format", "markers", "unit", "period", "amounts", "numbers", "head", "joined", "lora_rank"
     for key in (*optional, "_reads_whole_text", "_keeps_markup"):
-        if key in values and not values[key]:  # earlier releases reject the key
+        if key in values and not values[key]:
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":
         del values["scale"]

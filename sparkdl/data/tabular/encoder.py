@@ -98,7 +98,7 @@ class TableEncoder:
                 initial_vocabulary=None if previous is None else previous.index_vocabulary,
                 min_category_count=max(min_count, MIN_COUNT) if is_ambiguous else min_count,
                 min_stored_rows=1 if spec is None else spec.min_stored_rows,
-                legacy_defaults=spec is not None and not spec.reading.adapts_encodings,
+                has_fixed_encodings=spec is not None and not spec.reading.adapts_encodings,
             )
             if previous is None and column.origin:
                 keeps_rare = spec is not None and spec.reading.embeds_rare_codes

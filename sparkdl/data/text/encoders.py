@@ -231,7 +231,7 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
     from sparkdl.pretrained.source import ModelSource
 
     try:
-        source = ModelSource(column_kind.encoder, revision or None, _is_legacy=version == 1)
+        source = ModelSource(column_kind.encoder, revision or None, _skips_options=version == 1)
         source.adds_prefix_space = version not in (1, 2)
         encoder = load_from_source(source, **column_kind._get_load_options())
     except ConfigError as e:

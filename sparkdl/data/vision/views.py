@@ -52,7 +52,7 @@ class ImageView:
         channels: The channels of the result. None keeps each image's own.
         resize: "crop", "stretch" or "none", as in `DataSpec`.
         crop_fraction: The share of each side that the central region keeps.
-        legacy: Whether files are decoded by the rules of sparkdl 0.2.0 and earlier.
+        ignores_metadata: Whether the EXIF orientation and transparency of files are ignored.
         reduces: Whether a JPEG file is decoded at 1/2, 1/4 or 1/8 of its size if that leaves enough pixels.
         pixel_range: The values that become black and white in files of more than 8 bits.
         crops_after_resizing: Whether the whole image is resized before its center is cropped, as in torchvision.
@@ -62,7 +62,7 @@ class ImageView:
     channels: int | None
     resize: str = "none"
     crop_fraction: float = 1.0
-    legacy: bool = False
+    ignores_metadata: bool = False
     reduces: bool = False
     pixel_range: PixelRange | None = None
     crops_after_resizing: bool = False
@@ -92,10 +92,10 @@ class ImageView:
             if is_fitted and self.channels in (None, source.shape[2]):
                 return source, size  # which needs no Pillow
             image = import_pillow().Image.fromarray(source if source.shape[2] > 1 else source[:, :, 0])
-            image = convert_channels(image, self.channels, legacy=self.legacy)
+            image = convert_channels(image, self.channels, ignores_metadata=self.ignores_metadata)
         else:
             reduction = find_scale if self.reduces else None
-            image, size = open_reduced_image(source, self.channels, reduction, self.legacy, self.pixel_range)
+            image, size = open_reduced_image(source, self.channels, reduction, self.ignores_metadata, self.pixel_range)
         if target is not None:
             left, top, width, height = choose(size)
             right = min(left + width, 1.0)
@@ -131,11 +131,11 @@ def get_size(pixels: Array) -> Size:
     return pixels.shape[0], pixels.shape[1]
 
 
-def measure_source(source: Source, legacy: bool) -> Size:
+def measure_source(source: Source, ignores_metadata: bool) -> Size:
     """Return the upright size of an image. A JPEG file is decoded at its lowest resolution."""
     if isinstance(source, np.ndarray):
         return get_size(source)
-    return open_reduced_image(source, None, lambda size: 1 / max(size), legacy, ANY_RANGE)[1]
+    return open_reduced_image(source, None, lambda size: 1 / max(size), ignores_metadata, ANY_RANGE)[1]
 
 
 def sample_nearest(pixels: Array, box: Box, size: Size) -> Array:

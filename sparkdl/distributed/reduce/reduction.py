@@ -86,20 +86,20 @@ def restore_compressor_states(
     states: Sequence[CompressorState],
     context: WorkerContext,
     residual_rank: int = 0,
-    legacy_residual_divisor: float = 1,
+    summed_residual_divisor: float = 1,
 ) -> None:
     """Restore the gradient compressors' state from a checkpoint, in place.
 
     If the worker count, the sharding or the compressor has changed, rank `residual_rank` receives the sum of all
     error-feedback residuals. Old checkpoints (format 1) store residuals summed over samples, so these are divided by
-    `legacy_residual_divisor`, the minibatch's total sample weight.
+    `summed_residual_divisor`, the minibatch's total sample weight.
     """
     saved = {name.removeprefix(MEMORY): a for name, a in context.own.items() if name.startswith(MEMORY)}
     for name, a in context.own.items():
         if name.startswith(FORMAT_1_PREFIX):
             name = name.removeprefix(FORMAT_1_PREFIX)
             a = np.asarray(a)
-            saved[name if "/" in name else f"0/{name}"] = a / legacy_residual_divisor if a.dtype.kind == "f" else a
+            saved[name if "/" in name else f"0/{name}"] = a / summed_residual_divisor if a.dtype.kind == "f" else a
     slots = {f"{k}/{name}": slot for k, state in enumerate(states) for name, slot in state.items()}
     if {name: a.shape[1:] for name, a in saved.items()} == {name: slot.shape for name, slot in slots.items()} and all(
         len(a) == context.comm.size for a in saved.values()

@@ -11,7 +11,6 @@ from sparkdl._base.lazy import LazyRegistry
 from sparkdl.config.choices import ModelConfig, names_pretrained_model
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
-from sparkdl.data.info import TargetScale
 from sparkdl.data.spec import DataSpec
 
 SAVED_SIZES = "model"  # the section of a saved network's flat configuration that has the sizes of its weights
@@ -41,17 +40,6 @@ class Preset(ABC):
     @abstractmethod
     def choose_network_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Choose all arguments of the network's builder for a data set."""
-
-
-def find_legacy_target_scale(net: Settings) -> TargetScale | None:
-    """Read the target mean and standard deviation from a `tabular` network saved by an earlier release.
-
-    Such networks kept both values in their last layer. Return None for any other network.
-    """
-    kinds = map_layer_types_to_config_keys(net)
-    if not {"affine", "members"} <= kinds.keys():
-        return None
-    return (net[f"{kinds['affine']}.shift"],), (net[f"{kinds['affine']}.scale"],)
 
 
 def map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:

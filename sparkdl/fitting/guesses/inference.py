@@ -138,7 +138,7 @@ def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selecti
     if is_list(dtype):
         return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
     count = None if given.earlier_features else partial(source.count_rows, spec.label_columns)
-    # An earlier release may have read prices as classes.
+    # A resumed run may have read prices as classes.
     family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
     batches: Iterable[Sequence[Any]] = source.iterate_distinct(spec.label_columns, MAX_TEXT_LABELS)
     sampled = label.drop_null().to_pylist() if is_number(dtype) else []

@@ -163,7 +163,7 @@ def _complete_arguments(
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", "classification")
-    # A file of weights may come from a release that chose otherwise.
+    # A file of weights does not say how its lists were read.
     given = Selection(exclude=excluded, has_split=has_validation_set, reads_contents=weights is None)
     given = given.resume(read_settings())._replace(has_row_labels=has_row_labels)
     return _infer_call(data, net, options, given, loss, implied)

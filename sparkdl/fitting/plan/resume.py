@@ -38,7 +38,7 @@ from sparkdl.data.spec import SCALING, DataSpec
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, reraise_as
-from sparkdl.fitting.arguments.presets import SAVED_SIZES, find_legacy_target_scale
+from sparkdl.fitting.arguments.presets import SAVED_SIZES
 from sparkdl.fitting.defaults.resuming import build_record, find_stored_values
 from sparkdl.fitting.plan._frozen_weights import restore_frozen_weights, save_frozen_weights
 from sparkdl.fitting.recipes.base import Origin
@@ -53,6 +53,7 @@ from sparkdl.nn.transforms.transfer import freeze_pretrained
 from sparkdl.storage.location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import compute_checksum, from_safetensors
+from sparkdl.storage.upgrade import find_stored_target_scale
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec, TimeBudget, TrainState
@@ -357,7 +358,7 @@ class StartingPoint:
             fit_spec = replace(fit_spec, step_offset=run.step - position)
             if not fit_spec.step_offset:
                 _warn_of_schedule_change(self.checkpoint, fit_spec, run)
-            # Mid-epoch sums are unusable if the metrics have changed, or if version 0.1.0 did not center R2.
+            # Mid-epoch sums are unusable if the metrics have changed, or if the checkpoint did not center R2.
             is_early = self.checkpoint.get_run_metadata("total_steps") is None
             uncentered = is_early and fit_spec.metrics.target_mean_for_r2 is not None
             if uncentered or run.epoch_metrics.shape != fit_spec.metrics.create_accumulator().shape:
@@ -407,7 +408,7 @@ def get_target_scaling(known: DataInfo, network_config: Settings) -> dict[str, A
     """Return the `DataSpec` fields that reproduce a trained model's target scaling."""
     if known.classes:
         return {}
-    scale = known.target_scale or find_legacy_target_scale(network_config)
+    scale = known.target_scale or find_stored_target_scale(network_config)
     if scale is None:
         return UNSCALED_TARGETS
     transform = {name: getattr(known.spec, name) for name in ("target_center", "target_width")}
@@ -571,9 +572,7 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, fit_spec: FitSpec, run: Tra
         step = run.step
         factor = fit_spec.schedule.compute_lr_factor(step, fit_spec.steps_per_epoch, old_total, run.schedule_state)
         old_rate = fit_spec.optimizer.lr * factor
-    elif (
-        len(run.history) and fit_spec.schedule.monitored_metric is None
-    ):  # version 0.1.0 recorded only each epoch's rate
+    elif len(run.history) and fit_spec.schedule.monitored_metric is None:  # only the history has the rate
         record = run.history[-1]
         step = record["step"] - (0 if checkpoint.is_undescribed else 1)
         old_rate = record["lr"]

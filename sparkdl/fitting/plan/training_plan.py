@@ -214,7 +214,7 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
 
 
 def _has_plain_checkpoint(module: Any, start: StartingPoint) -> bool:
-    """Return whether the fit resumes a network that an earlier release imported with other variables or bounds."""
+    """Return whether the fit resumes a network that was imported without branches and buffer rules."""
     if start.checkpoint is None or replace(module.graph, branches=()) == module.plain_net:
         return False
     saved = start.saved_network_config

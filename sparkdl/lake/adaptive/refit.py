@@ -55,7 +55,7 @@ class LastRefit:
         failures: Number of later fits from scratch that were worse than an update.
         wait: Number of runs until the next attempt.
         untyped: The columns in `empty` that did not have a string type. The model cannot read any string in them.
-        epochs: Number of epochs trained, or 0 if release 0.6.0 or earlier made the fit.
+        epochs: Number of epochs trained, or 0 if the version did not record it.
         recipe: The fit's "weight_decay" and "augment", if the deep network recipe chose its optimizer.
     """
 

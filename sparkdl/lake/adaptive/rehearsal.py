@@ -28,7 +28,7 @@ from sparkdl.train.config import Training
 # The passes over a partition are these shares of the last fit's epochs. The second halves with each later partition.
 OLD_SHARE = 0.1
 NEW_SHARE = 0.5
-ASSUMED_EPOCHS = 20  # if a release up to 0.6.0 has made the last fit
+ASSUMED_EPOCHS = 20  # if the last fit did not record its epochs
 MIN_STEPS = 48
 RECIPE_RATE_SHARE = 0.5
 MAX_PLAIN_RATE = 0.005

@@ -73,7 +73,7 @@ def remove_messages(record: Mapping[str, Any]) -> dict[str, Any]:
         cleaned["checks"] = checks | {"warnings": [], "stops": []}
         if "quarantined" in checks:
             cleaned["checks"]["quarantined"] = [entry | {"reason": REMOVED} for entry in checks["quarantined"]]
-    if "quarantine" in record:  # up to release 0.4
+    if "quarantine" in record:  # a version may store its own quarantine
         cleaned["quarantine"] = [entry | {"reason": REMOVED} for entry in record["quarantine"]]
     if evaluation := record.get("evaluation"):
         blanks = {"reasons": [REMOVED], "slices": {}, "new_classes": []}

@@ -53,7 +53,7 @@ def restore_config(config: Config, production: Version, use_current: Collection[
             _copy_key(written, table, section, key)
             _copy_key(stored.get(OMITTED, {}), table[OMITTED], section, key)
             is_changed = True
-            # Releases differ in the keys that they store and that they mark as unset, which is no user's change.
+            # Stored versions differ in the keys that they list and mark as unset, which is no user's change.
             if old not in (None, new) or f"{section}.{key}" in config.given:
                 values = f"{_format_value(old)}, where the file has {_format_value(new)}"
                 notes.append(f"Keep production's {section}.{key} = {values}.")
@@ -87,7 +87,7 @@ def _normalize_key(text: str) -> str:
 
 def _iter_differences(stored: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield each section and key that has another value, or that the user has set in only one configuration."""
-    # Early releases did not record which keys were unset. Those with today's value are taken to be set alike.
+    # A version may not record which keys were unset. Those with today's value are taken to be set alike.
     unset = stored.get(OMITTED, now[OMITTED])
     for section in sorted({*stored, *now} - {OMITTED}):
         old = stored.get(section, {})

@@ -94,7 +94,7 @@ class Manifest:
         has_all_files: For a listing of files, tells whether those of an earlier state of a partition are all unchanged.
         columns: The columns that the fingerprints cover, or none if they are unknown.
         covers_ancestors: Whether a version's manifest accounts for all that its ancestors have learned. It does not if
-            one of them read further columns, or was written by a release before 0.6.0.
+            one of them read further columns, or did not record this.
         null_rows: For a listing, names the rows or a file whose partition value is null, or is "" if there are none.
         splits: How each partition's rows are held out. A learned partition without an entry was learned in full.
         earlier: For a run's listing, the manifests of the versions that the run continues or is compared with.
@@ -243,7 +243,7 @@ class Manifest:
             "type": self.type,
             **limits,
             "partitions": [list(p[:-2]) for p in self.partitions],
-            # Release 0.5.0 ignores further keys, but not further fields of a partition.
+            # The stored format has these as separate keys, not as fields of a partition.
             "rows_left": {p.value: p.rows_left for p in self.partitions if p.rows_left is not None},
             "file_ids": {p.value: p.file_ids for p in self.partitions if p.file_ids},
             "columns": list(self.columns),

@@ -114,7 +114,7 @@ class RegistryReader:
         since = status.since
         if is_complete or production is None or since is None:
             return status
-        # Up to release 0.4, the log had only promotions, and each version stored the quarantine.
+        # A log may hold only promotions. Each version then stores the quarantine.
         entries = (QuarantineEntry(**entry) for entry in production.about.get("quarantine", ()))
         status = replace(status, quarantine=tuple(entries))
         before = next((record["version"] for record in self._iter_log() if record["version"] != since.version), None)

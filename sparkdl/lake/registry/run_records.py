@@ -73,7 +73,7 @@ def find_open_notice(records: Sequence[RunRecord], acknowledged: Mapping[str, in
     """Return the latest report of deleted rows: the rows left in each unacknowledged partition, and the versions."""
     for record in reversed(records):
         if retained := record.get("retained"):
-            counts = record.get("rows_left") or dict.fromkeys(retained["partitions"], 0)  # 0.5.0 stored none
+            counts = record.get("rows_left") or dict.fromkeys(retained["partitions"], 0)
             counts = {value: count for value, count in counts.items() if acknowledged.get(value) != count}
             return counts, retained["versions"] if counts else []
         if record["decision"] in ("promoted", "kept"):  # a run that ended early may not have looked

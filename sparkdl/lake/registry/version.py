@@ -20,7 +20,7 @@ class Version:
 
     name: str
     folder: str
-    about: Mapping[str, Any] = field(repr=False)  # versions from older releases may hold credentials
+    about: Mapping[str, Any] = field(repr=False)  # a stored version may hold credentials
 
     @property
     def model_path(self) -> str:

@@ -304,7 +304,7 @@ class RetrainRun:
         return entries
 
     def _iter_unsampled_holds(self) -> Iterator[Partition]:
-        """Yield the held partitions that a release up to 0.4.0, which stored no sketch, has learned."""
+        """Yield the held partitions that a version has learned without storing a sketch."""
         for entry in self._status.quarantine:
             if entry.version and not entry.sketch:
                 try:

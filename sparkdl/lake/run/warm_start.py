@@ -6,7 +6,7 @@ import json
 import logging
 import posixpath
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -32,6 +32,7 @@ from sparkdl.lake.registry.version import Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
+from sparkdl.storage.upgrade import iter_unstored_identities, upgrade_run_settings
 from sparkdl.tasks.groups import Frame
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train import FitSpec
@@ -45,8 +46,6 @@ OPTIMIZER = "optimizer.safetensors"  # in a version's folder
 IDENTITY = "run.json"  # beside those checkpoints: the parent version, the data and the settings
 SHAPE_KEYS = ("features", "columns", "shape", "channels")  # of [data], which determine weight shapes
 IGNORED_SECTIONS = ("monitor", "evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
-# The keys of [data] and its columns that sparkdl 0.7.0 lacked, with their defaults.
-NEWER_KEYS: dict[str, Any] = {"tag_names": [], "lora_rank": 0, "joined": [], "prompt_format": "auto"}
 
 
 class CandidateModel(NamedTuple):
@@ -219,8 +218,8 @@ def plan_checkpoints(
     """Plan the checkpoints of one of this run's fits, and delete those of runs with other data or settings."""
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
     data = manifest.to_json() | {"version": None}
-    del data["file_ids"]  # the digests cover them, and earlier releases stored none
-    if not data["splits"]:  # no rows are held out, as in the checkpoints of earlier releases
+    del data["file_ids"]  # the digests cover them
+    if not data["splits"]:  # a stored identity lacks the key if no rows are held out
         del data["splits"]
     identity = json.dumps([parent_version and parent_version.name, data, settings], sort_keys=True, default=str)
     folder = posixpath.join(registry.root, WORK)
@@ -241,32 +240,15 @@ def _hash_identity(identity: str) -> str:
     return f"{zlib.crc32(identity.encode()):08x}"
 
 
-def _iter_legacy_names(identity: str) -> Iterator[str]:
-    """Yield the names that sparkdl 0.7.0, which stored no identity, may have given to this run's folder."""
-    *data, settings = json.loads(identity)
-    if "defaults_version" not in settings["data"]:  # which that release listed as omitted
-        settings["data"]["defaults_version"] = settings["omitted"].setdefault("data", {})["defaults_version"] = 2
-    for table in (settings["data"], *settings["data"].get("columns", {}).values()):
-        unset = [key for key, default in NEWER_KEYS.items() if isinstance(table, dict) and table.get(key) == default]
-        for key in unset:
-            del table[key]
-    yield _hash_identity(json.dumps([*data, settings], sort_keys=True))
-    if settings["omitted"].get("loss", {}).pop("group_size", None):  # which text pairs did not list as omitted
-        settings["omitted"] = {section: keys for section, keys in settings["omitted"].items() if keys}
-        yield _hash_identity(json.dumps([*data, settings], sort_keys=True))
-
-
 def _is_same_run(files: Files, folder: str, identity: str) -> bool:
     """Return whether a checkpoint folder belongs to this run, although newer keys have changed the run's hash."""
     try:
         *old_data, before = json.loads(files.read_bytes(posixpath.join(folder, IDENTITY)))
     except (OSError, ValueError):
-        return posixpath.basename(folder) in _iter_legacy_names(identity)
+        return posixpath.basename(folder) in map(_hash_identity, iter_unstored_identities(identity))
     *data, now = json.loads(identity)
-    options = now["lake"].get("options", {})
-    if options.get("encoding") == "cp1252":  # which earlier releases assumed
-        before["lake"].setdefault("options", {}).setdefault("encoding", "cp1252")
-    for section, keys in now["omitted"].items():  # a user of the earlier release could only omit the newer keys
+    upgrade_run_settings(before, now)
+    for section, keys in now["omitted"].items():  # a key that the stored run lacks counts as omitted
         if section not in IGNORED_SECTIONS:  # whose keys would all seem new, although their omission selects a policy
             newer = {key: value for key, value in keys.items() if key not in before.get(section, {})}
             before["omitted"][section] = before["omitted"].get(section, {}) | newer

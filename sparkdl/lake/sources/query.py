@@ -54,7 +54,7 @@ def escape_sql_braces(spark: SparkSession, sql: str, has_lake: bool) -> str:
             for name in re.findall(r"\$\{([^\s}]+)\}", token):
                 if ":" not in name and read_setting(spark, name, UNDEFINED) == UNDEFINED:
                     token = token.replace(f"${{{name}}}", f"${token[-1]} {opening[0]}{{{name}}}")
-        if has_lake:  # Queries stored by 0.1.0 had to double the braces of a regex quantifier or character class.
+        if has_lake:  # A stored query may double the braces of a regex quantifier or character class.
             token = re.sub(r"\{(\{\d+,?\d*\})\}|(?<=\\[pP])\{(\{\w+\})\}", r"\1\2", token)
         return token.replace("{", "{{").replace("}", "}}") if has_lake else token
 

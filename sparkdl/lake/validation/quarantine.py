@@ -61,7 +61,7 @@ class Quarantine:
         self._rewritten = {value: undecided[value] for value in undecided.keys() - self._earlier.keys()}
         self._reopened = set[str]()
         self._notes = list[str]()
-        # Earlier releases stored the partitions without their reasons.
+        # A stored partition may lack its reason.
         self._changing = changing if isinstance(changing, Mapping) else dict.fromkeys(changing, "")
         self.found = dict[str, str]()
         self.lasting = dict[str, str]()

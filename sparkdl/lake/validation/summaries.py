@@ -76,7 +76,9 @@ def _measure_image(value: Any) -> tuple[float, ...]:
             pixels = spark_image_to_array(content)
             size: tuple[float, ...] = pixels.shape[:2]
         elif IMAGE_SIGNATURE.match(content):
-            image, size = open_reduced_image(bytes(content), 3, lambda size: min(SIDE / min(size), 1), legacy=False)
+            image, size = open_reduced_image(
+                bytes(content), 3, lambda size: min(SIDE / min(size), 1), ignores_metadata=False
+            )
             pixels = np.asarray(image)
         else:  # raw pixels
             pixels = np.frombuffer(content, np.uint8)

@@ -40,7 +40,7 @@ class Imported(NamedTuple):
         programs: The steps of the network in evaluation and in training mode, with their source lines.
         loss: The graph of the loss, if the module computes it.
         returns_predictions: Whether the module returns the network's first output together with such a loss.
-        plain: The network as sparkdl 0.4.0 imported it, without branches and buffer rules, for its checkpoints.
+        plain: The network without branches and buffer rules, for checkpoints that hold this form.
         other_programs: Those of the training branches that have steps of their own, in order.
     """
 

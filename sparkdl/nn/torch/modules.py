@@ -53,7 +53,7 @@ class ImportedModule:
         copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
         read_raw_rows: Returns the first rows (N, width) of the user's data if the fit rounds them, or else None.
-        plain_net: The fit's network as sparkdl 0.4.0 imported it.
+        plain_net: The fit's network without branches and buffer rules.
         label_names: The names that the module's configuration gives to its classes, if any.
         differences: How a minibatch differs from its parts, once that has been verified.
     """

@@ -69,7 +69,7 @@ class CompressedTrainer(AllReduceSteps):
         dtype = context.run.params.dtype
         self._compressed = reduction.CompressedGradientReducer(compressor, summed, dtype, fit_spec.training.seed)
         states = self._compressed.compressor_states
-        reduction.restore_compressor_states(states, context, legacy_residual_divisor=fit_spec.count_rows_in_step(0))
+        reduction.restore_compressor_states(states, context, summed_residual_divisor=fit_spec.count_rows_in_step(0))
 
     def reduce_gradient(self, own: StepGradient) -> StepGradient:
         self.allreduce(own.sums.buffers_and_totals)  # compression needs the total sample weight first

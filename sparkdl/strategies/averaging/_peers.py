@@ -192,7 +192,6 @@ class PeerAveragingTrainer(ReplicaSteps, CoreSteps):
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
         record = super().collect_epoch_metrics() | {"rounds": self._rounds, "distance": self._distance}
-        record["meetings"] = self._rounds  # the history key of the first release
         record["period"] = int(self._strategy.period)
         record["replicas"] = self._replicas
         self._rounds = 0

@@ -75,7 +75,7 @@ class ModelAveraging(PeerStrategy):
             concurrent task slots nor connections between executors, and relies on Spark's retries.
         replicas: "workers" gives each worker a replica. With "hosts", the workers of a host share one and take
             synchronous steps, which loses less accuracy. "auto" is "hosts" if peers run on several hosts.
-            Stored models of earlier releases keep "workers", and the plain defaults of the other options.
+            A resumed fit keeps the choice of its checkpoint.
         bits: Bits per weight change among peers; 32 is exact. Below 32, an averaged optimizer state takes 16. None
             selects 4 for a default optimizer and 8 for another. It selects 32 in float64, through the driver, with
             `elastic` or a `compressor`, and if both the optimizer and the period are set.

@@ -51,7 +51,7 @@ from sparkdl.train.metrics.metric_set import METRICS, decode_metric, encode_metr
 
 log = logging.getLogger(__name__)
 
-FLOATS_VERSION = 1  # written for models without int8 weights, so that older releases can read them
+FLOATS_VERSION = 1  # the format of models without int8 weights
 HISTORY = "history.json"
 FILES = MODEL_FILES
 MAX_NET_CHARS = 1 << 20  # enough for thousands of layers
@@ -225,10 +225,9 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     if len(json.dumps(record["net"])) > MAX_NET_CHARS:
         raise InvalidValueError(f"the network description in {MODEL} must have at most {MAX_NET_CHARS:,} characters")
     in_shape = Inputs.from_json(record["inputs"]) if record.get("inputs") else tuple(record["in_shape"])
-    # The first release wrote neither key, and stored custom classes under bare names that may now be built in.
-    legacy = "history" not in record and "inputs" not in record
-    net = decode_layer(record["net"], layers, legacy=legacy)
-    loss = decode_loss(record["loss"], losses, legacy=legacy)
+    record = upgrade("model", record)
+    net = decode_layer(record["net"], layers)
+    loss = decode_loss(record["loss"], losses)
     model = Model(net, loss, in_shape, precision=record.get("precision", "float32"))
     if record["dtype"] not in ("float32", "float64"):
         raise InvalidValueError(f'dtype must be "float32" or "float64"; got {record["dtype"]!r}')
@@ -250,8 +249,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     metrics = tuple(decode_metric(m) for m in record["metrics"])
     epochs = History.from_json(history.decode())
     encoders = read_pretrained_encoders(files, path, record)
-    data = upgrade("model", record)["data"]
-    state = ModelState(model, params, data, metrics, epochs, record["created"], encoders=encoders)
+    state = ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
     saved_epoch = None if record.get("saved_epoch") is None else int(record["saved_epoch"])
     return replace(state, saved_epoch=saved_epoch, verdict=record.get("verdict"), settings=record.get("settings"))
 

@@ -32,6 +32,7 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.losses.basic import Huber
+from sparkdl.storage.upgrade import upgrade
 from tests.support.case_groups import within
 
 
@@ -203,30 +204,33 @@ def test_loss_is_written_like_a_layer() -> None:
     assert encode(MSE()) == {"kind": "mse"}
 
 
-@pytest.mark.parametrize(
-    ("kind", "legacy"), [("hard_swish", True), ("__main__:HardSwish", False), (f"{__name__}:HardSwish", False)]
-)
-def test_custom_layer_never_loads_as_builtin_of_same_name(kind: str, legacy: bool) -> None:
+def upgrade_first(net: dict) -> dict:
+    """Return a layer or loss that the first release stored, as the migration converts it."""
+    return upgrade("model", {"net": net, "data": None})["net"]
+
+
+@pytest.mark.parametrize("kind", ["hard_swish", "__main__:HardSwish", f"{__name__}:HardSwish"])
+def test_custom_layer_never_loads_as_builtin_of_same_name(kind: str) -> None:
     assert decode_layer({"kind": "hard_swish"}) == HardSwish()
-    data = {"kind": "sequential", "layers": [{"kind": "relu"}, {"kind": kind}]}
+    data = upgrade_first({"kind": "sequential", "layers": [{"kind": "relu"}, {"kind": kind}]})
     with pytest.raises(ValueError, match=r"load\(path, layers=\{'hard_swish': YourClass\}\)"):
-        decode_layer(data, legacy=legacy)
-    assert decode_layer(data, {"hard_swish": Scale}, legacy=legacy) == Sequential([ReLU(), Scale()])
+        decode_layer(data)
+    assert decode_layer(data, {"hard_swish": Scale}) == Sequential([ReLU(), Scale()])
 
 
 def test_legacy_custom_class_is_taken_from_list_or_from_defined_classes() -> None:
     older, newer = (dataclass(frozen=True)(type("Expand", (Scale,), {"__module__": __name__})) for _ in range(2))
-    assert type(decode_layer({"kind": "expand"}, legacy=True)) is newer
-    assert type(decode_layer({"kind": "expand"}, [older], legacy=True)) is older
+    assert type(decode_layer(upgrade_first({"kind": "expand"}))) is newer
+    assert type(decode_layer(upgrade_first({"kind": "expand"}), [older])) is older
 
 
 def test_missing_legacy_loss_names_the_losses_argument() -> None:
     with pytest.raises(ValueError, match=r"load\(path, losses=\{'standardized'"):
-        decode_loss({"kind": "standardized"}, legacy=True)
+        decode_loss(upgrade_first({"kind": "standardized"}))
 
 
 def test_legacy_kind_defined_in_two_modules_is_rejected():
     twins = [dataclass(frozen=True)(type("Homonym", (Scale,), {"__module__": module})) for module in (__name__, "json")]
     with pytest.raises(ValueError, match=r"'homonym' is ambiguous; it is defined in json, .*layers="):
-        decode_layer({"kind": "homonym"}, legacy=True)
-    assert type(decode_layer({"kind": "homonym"}, twins[:1], legacy=True)) is twins[0]
+        decode_layer(upgrade_first({"kind": "homonym"}))
+    assert type(decode_layer(upgrade_first({"kind": "homonym"}), twins[:1])) is twins[0]

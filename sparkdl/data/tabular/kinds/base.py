@@ -80,7 +80,7 @@ class ColumnStats(NamedTuple):
     truncated: int
     initial_vocabulary: Vocabulary | None = None  # of a model that is being fine-tuned
     min_category_count: int = 1
-    legacy_defaults: bool = False
+    has_fixed_encodings: bool = False
     weights: Array | None = None  # of the rows in `sample`
     min_stored_rows: int = 1
 

@@ -52,7 +52,7 @@ class Chat(PretrainedKind):
 
     A template is rejected if its tokens before an answer differ between training and generation. A template that needs
     a date gets 1 July 2025, also in an export, so that answers are reproducible. Markup that precedes every answer,
-    such as "</think>", is removed from predictions, except by models of releases before 0.9.0. Tokens follow
+    such as "</think>", is removed from predictions, unless the stored model keeps its markup. Tokens follow
     `tokenizer.json`. For SmolLM2, transformers 5.27 deviates from that file where whitespace precedes a digit.
 
     Args:

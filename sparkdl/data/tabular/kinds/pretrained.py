@@ -306,12 +306,12 @@ class Image(PretrainedKind):
         """How random crops are fitted to the encoder."""
         processor = self._processor
         size = processor.size, processor.size
-        return ImageView(size, 3, legacy=processor.legacy, reduces=True, pixel_range=processor.pixel_range)
+        return ImageView(size, 3, ignores_metadata=processor.legacy, reduces=True, pixel_range=processor.pixel_range)
 
     def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
         stored = list(values.payloads)
         for row, source in (values.sources or {}).items():
-            size = measure_source(source, self.crop_view.legacy)
+            size = measure_source(source, self.crop_view.ignores_metadata)
             if keeps_originals:
                 payload = pack_original(source, size, self.crop_view)
                 # Only the encoder's own pixels may have their length. Decoders ignore a byte at the end.
@@ -360,7 +360,7 @@ class PretrainedFeatureEncoder(Feature):
         truncated: Number of training rows whose text was too long.
         mean: Training mean of each output of a frozen encoder.
         std: Root mean square of the outputs' standard deviations. One common scale preserves distances.
-        image_processor: How images were decoded and resized. None for text, and in models up to sparkdl 0.2.0.
+        image_processor: How images were decoded and resized. None for text, and for `ImageProcessor.to_basic`.
         tokenizer_version: `Tokenizer.version` of a text column, with which a checkpoint reloads the encoder.
     """
 
@@ -408,7 +408,7 @@ class PretrainedFeatureEncoder(Feature):
         if not isinstance(encoder.processor, ImageProcessor):
             return encoder
         stored = self.image_processor
-        return replace(encoder, processor=ImageProcessor(**stored) if stored else encoder.processor.to_legacy())
+        return replace(encoder, processor=ImageProcessor(**stored) if stored else encoder.processor.to_basic())
 
 
 def select_pretrained(kinds: Mapping[str, Kind]) -> dict[str, PretrainedKind]:

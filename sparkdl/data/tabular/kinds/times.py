@@ -137,7 +137,7 @@ class Time(Kind):
         return np.asarray(stored == NO_TIME)
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
-        return TimeFeatureEncoder.fit(column, stats.sample, stats.legacy_defaults)
+        return TimeFeatureEncoder.fit(column, stats.sample, stats.has_fixed_encodings)
 
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         knots = tuple(map(float, state.get("knots", ())))
@@ -167,14 +167,14 @@ class TimeFeatureEncoder(Feature):
     end: float = field(default=0.0, kw_only=True)
 
     @classmethod
-    def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeatureEncoder:
+    def fit(cls, column: TableColumn, times: Array, has_fixed_encodings: bool = False) -> TimeFeatureEncoder:
         """Fit a time column's encoder to a sample (N,) of training timestamps.
 
         The sample's quantiles define an optional trend feature: a time's rank within the training period. If
-        `legacy_defaults` is true, the trend feature is off by default, as in earlier releases.
+        `has_fixed_encodings` is true, the trend feature is off by default.
         """
         kind = cast(Time, column.kind)
-        trend = kind.parts in DEFAULT_PARTS and not legacy_defaults if kind.trend is None else kind.trend
+        trend = kind.parts in DEFAULT_PARTS and not has_fixed_encodings if kind.trend is None else kind.trend
         varies = len(times) > 0 and times.min() < times.max()
         knots = compute_bin_edges(times, base.COARSE_BINS).tolist() if trend and varies else ()
         real = times[times < PLACEHOLDERS]

@@ -55,7 +55,7 @@ def test_transparent_palette_becomes_rgba() -> None:
     image = pytest.importorskip("PIL.Image").fromarray(np.dstack([COLOUR // 64 * 64, np.full((6, 8), 128, np.uint8)]))
     file = encode(image.quantize())
     assert decode_image(file, None).shape == (6, 8, 4)
-    assert np.array_equal(decode_image(file, 3, legacy=True), decode_image(file, None)[..., :3])
+    assert np.array_equal(decode_image(file, 3, ignores_metadata=True), decode_image(file, None)[..., :3])
 
 
 def test_invalid_image_error_shows_the_first_bytes() -> None:

@@ -3,7 +3,6 @@
 import base64
 import io
 import json
-import pickle
 from dataclasses import replace
 
 import numpy as np
@@ -205,11 +204,3 @@ def test_damaged_file_in_a_deep_folder_is_named_with_the_cause(spec, tmp_path):
 def test_heic_is_explained():
     with pytest.raises(ValueError, match="Convert them to JPEG"):
         decode_image(b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", 3)
-
-
-def test_pickled_processors_keep_their_decoding():
-    processor = ImageProcessor(8, 9, round_offset=True)
-    assert pickle.loads(pickle.dumps(processor)) == processor
-    for name in ("squash", "round_offset", "legacy"):  # which sparkdl 0.2.0 did not have
-        del vars(processor)[name]
-    assert pickle.loads(pickle.dumps(processor)) == ImageProcessor(8, 9, legacy=True)
