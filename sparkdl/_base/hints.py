@@ -1,4 +1,4 @@
-"""Error hints for keywords and methods that users know from other libraries, such as transformers."""
+"""Error hints for keywords that are misspelled, misplaced or known from other libraries."""
 
 from __future__ import annotations
 
@@ -24,17 +24,6 @@ PRETRAINED_KEYWORDS = {
     "load_in_8bit load_in_4bit quantization_config": "model.quantized() after loading or training",
     "trust_remote_code": f"{WITHOUT} sparkdl never runs a model's own code",
     "token cache_dir local_files_only": f"{WITHOUT} the variables HF_TOKEN, HF_HOME and HF_HUB_OFFLINE apply",
-    "batch_size padding show_progress_bar": f"{WITHOUT} sparkdl forms the batches and reports on long calls",
-    "truncation max_length max_seq_length": "max_length=... when you load the model. Longer texts are truncated",
-    "normalize_embeddings": "x / np.linalg.norm(x, axis=1, keepdims=True), unless the model normalizes itself",
-    "max_new_tokens temperature do_sample top_p": "model.with_generation(max_new_tokens=..., temperature=...)",
-    "top_k return_all_scores": "model.predict_top_k(x, k), or model.predict(x) for all probabilities",
-    "num_labels id2label label2id problem_type": "sparkdl.fit(data, name, label=...), which trains a new head",
-}
-# What to do in place of a missing attribute. `FOREIGN_NAMES` has the attributes that only differ in name.
-MODULE_METHODS = {
-    **dict.fromkeys(("to", "eval", "cpu", "cuda"), "Omit the call, because sparkdl always scores on CPUs"),
-    **dict.fromkeys(("fit", "train"), "Call sparkdl.fit"),
 }
 
 

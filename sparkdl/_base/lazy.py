@@ -10,7 +10,7 @@ from collections import UserDict
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from sparkdl._base.text import build_attribute_error
+from sparkdl._base.text import find_equivalent
 
 T = TypeVar("T")
 
@@ -34,7 +34,9 @@ def export_lazily(package: str) -> None:
             return getattr(importlib.import_module(homes[name]), name)
         if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        raise build_attribute_error(f"module {package!r}", name, homes)
+        equivalent = None if name.startswith("_") else find_equivalent(name, homes)
+        hint = f". Use {equivalent!r}." if equivalent else ""
+        raise AttributeError(f"module {package!r} has no attribute {name!r}{hint}")
 
     names = vars(sys.modules[package])
     names["__getattr__"] = import_attribute_on_access

@@ -33,15 +33,6 @@ FOREIGN_NAMES = {
     "loss": "criterion loss_fn objective",
     "workers": "num_workers n_jobs",
     "load": "load_model",
-    "predict": "predict_proba forward",
-    "predict_labels": "predict_classes generate chat classify",
-    "embed": "encode",
-    "classes": "config id2label label2id labels",
-    "to_stage": "uid write",
-    "dim": "get_sentence_embedding_dimension get_embedding_dimension",
-    "from_pretrained": "pipeline AutoModel SentenceTransformer CrossEncoder",
-    "tracking": "mlflow",
-    "evaluate": "score",
 }
 
 
@@ -75,16 +66,6 @@ def find_closest_choice(name: str, choices: Iterable[str], *, cutoff: float = 0.
 def suggest_name(name: str, choices: Collection[str], *, cutoff: float = 0.6) -> str | None:
     """Return the equivalent of `name`, or else the closest choice, or None."""
     return find_equivalent(name, choices) or find_closest_choice(name, choices, cutoff=cutoff)
-
-
-def build_attribute_error(
-    owner: str, name: str, choices: Iterable[str], *, remedy: str | None = None
-) -> AttributeError:
-    """Build an AttributeError that suggests the equivalent name among the public `choices`, or else `remedy`."""
-    public = (choice for choice in choices if not choice.startswith("_"))
-    equivalent = None if name.startswith("_") else find_equivalent(name, public)
-    hint = f". Use {equivalent!r}." if equivalent else f". {remedy}." if remedy else ""
-    return AttributeError(f"{owner} has no attribute {name!r}{hint}")
 
 
 def format_suggestion(name: str, choices: Iterable[str], *, noun: str = "choices") -> str:

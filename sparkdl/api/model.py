@@ -17,8 +17,6 @@ import numpy as np
 
 from sparkdl._base.codec.schema import NotSerializableError
 from sparkdl._base.fields import check_choice
-from sparkdl._base.hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
-from sparkdl._base.text import build_attribute_error
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.custom_code import has_custom_code
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
@@ -142,7 +140,6 @@ class TrainedModel:
             scaling = cast(Any, self.data.preprocess)
             object.__setattr__(self, "model", self.model.expect_standardized_inputs(scaling.mean, scaling.std))
 
-    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.
@@ -174,7 +171,6 @@ class TrainedModel:
         rows = convert_prediction_input(x, self.data)
         return self.scorer.apply_to_preprocessed_rows(self.scorer.predict_preprocessed, rows)
 
-    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def predict_labels(self, x: Features) -> Array:
         """Predict the most likely class of each row.
@@ -204,7 +200,6 @@ class TrainedModel:
             return self.scorer.predict_labels(convert_prediction_input(x, self.data))
         return self.scorer.decode_labels(self.predict(x))
 
-    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
         """Predict the k most probable labels of each row, best first.
@@ -266,13 +261,7 @@ class TrainedModel:
         prediction = self.bound_task.describe_prediction(self.model.loss, self.data)
         return render_model_card(prediction, self.data.spec.features, self._describe_outcome(), self.stop_reason)
 
-    if not TYPE_CHECKING:  # a type checker would accept every attribute
-
-        def __getattr__(self, name: str) -> Any:
-            if hasattr(type(self), name):  # a property has failed, so raise its error
-                return object.__getattribute__(self, name)
-            remedy = MODULE_METHODS.get(name)
-            raise build_attribute_error("'TrainedModel' object", name, vars(TrainedModel), remedy=remedy)
+    if not TYPE_CHECKING:  # a type checker would accept every call
 
         def __call__(self, *arguments: Any, **keywords: Any) -> Any:
             raise InvalidTypeError("A model is not callable. Call predict_labels(x), or predict(x) for probabilities.")
@@ -337,7 +326,6 @@ class TrainedModel:
         """The score above which an anomaly detector flags a row. None unless it was trained with `contamination`."""
         return self.bound_task.get_threshold(self.model.loss)
 
-    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def transform(
         self,
@@ -553,7 +541,6 @@ class TrainedModel:
         task = require_task(self.bound_task, name, method)
         return convert_like(task.predict(self._network, task.open_frame(data), **options), data)
 
-    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     @binds_columns
     def embed(
         self,
@@ -719,7 +706,6 @@ class TrainedModel:
             )
         return replace(self, model=model, params=params, data=data, verdict=None)
 
-    @explain_unsupported_keywords({"max_length": "max_new_tokens=...", "do_sample top_p top_k": "temperature=..."})
     def with_generation(
         self, *, max_new_tokens: int | None = None, temperature: float | None = None, seed: int | None = None
     ) -> TrainedModel:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 from safetensors.numpy import save
@@ -19,8 +19,6 @@ from safetensors.numpy import save
 from sparkdl import nn
 from sparkdl._base.counting import RowCounter, add_rows, show_count
 from sparkdl._base.fields import check_choice
-from sparkdl._base.hints import MODULE_METHODS, PRETRAINED_KEYWORDS, explain_unsupported_keywords
-from sparkdl._base.text import build_attribute_error
 from sparkdl._base.typing import Array, Shape
 from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
@@ -177,14 +175,6 @@ class Encoder:
         local = ("_packed_weights", "_preparation", "_network", "_exact")
         return {name: value for name, value in vars(self).items() if name not in local}
 
-    if not TYPE_CHECKING:  # a type checker would accept every attribute
-
-        def __getattr__(self, name: str) -> Any:
-            if hasattr(type(self), name):  # a property has failed, so raise its error
-                return object.__getattribute__(self, name)
-            raise build_attribute_error("'Encoder' object", name, vars(Encoder), remedy=MODULE_METHODS.get(name))
-
-    @explain_unsupported_keywords(PRETRAINED_KEYWORDS)
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Literal
 
-from sparkdl._base.hints import OTHER_WAY, PRETRAINED_KEYWORDS, explain_unsupported_keywords
+from sparkdl._base.hints import OTHER_WAY
 from sparkdl._base.typing import Label
 from sparkdl.api.inference.open_columns import OPEN
 from sparkdl.api.model import TrainedModel, is_onnx_file
@@ -20,7 +20,6 @@ from sparkdl.nn.torch_types import is_torch_module
 WEIGHT_FILES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors")
 
 
-@explain_unsupported_keywords(PRETRAINED_KEYWORDS)
 def from_pretrained(
     name: Any,
     features: str | Sequence[str] | Mapping[str, str | Sequence[str]] | DataSpec | None = None,

@@ -131,10 +131,8 @@ def test_a_conflict_or_a_foreign_word_names_the_fix(options, message):
 
 
 def test_attributes_of_other_frameworks_name_their_equivalent():
-    model = fit(ROWS, "mlp", SPEC)
-    for owner, name, own in ((model, "predict_proba", "predict"), (sparkdl, "load_model", "load")):
-        with pytest.raises(AttributeError, match=f"Use '{own}'"):
-            getattr(owner, name)
+    with pytest.raises(AttributeError, match="Use 'load'"):
+        sparkdl.load_model  # type: ignore[attr-defined]  # noqa: B018
 
 
 def test_habits_of_keras_in_other_calls_name_the_fix():

@@ -275,28 +275,9 @@ def test_spark_udf_of_mlflow_scores_a_logged_model(spark, folders, kind, tmp_pat
         assert actual == model.predict_labels("my card fee")[0]
 
 
-@pytest.mark.parametrize(
-    ("call", "remedy"),
-    [
-        (lambda model: model("why"), "predict_labels"),
-        (lambda model: model.generate, "predict_labels"),
-        (lambda model: model.encode, "embed"),
-        (lambda model: model.config, "classes"),
-        (lambda model: model.to, "Omit the call"),
-        (lambda model: model.predict(TEXTS, top_k=2), "predict_top_k"),
-        (lambda model: model.predict_labels(TEXTS, max_new_tokens=2), "with_generation"),
-        (lambda model: sparkdl.mlflow, "tracking"),
-        (lambda model: sparkdl.pipeline, "from_pretrained"),
-        (lambda model: sparkdl.from_pretrained(BERT, num_labels=3), r"sparkdl\.fit"),
-        (lambda model: sparkdl.from_pretrained(BERT, token="secret"), "HF_TOKEN"),
-        (lambda model: sparkdl.fit(ROWS, BERT, label="topic", max_length=8), r'net=\{"name": NAME, "max_length"'),
-        (lambda model: sparkdl.pretrained.load(BERT).encode(TEXTS, normalize_embeddings=True), "linalg"),
-        (lambda model: sparkdl.pretrained.load(BERT).get_sentence_embedding_dimension, "'dim'"),
-    ],
-)
-def test_calls_of_other_libraries_name_their_equivalent(classifier, call, remedy):
-    with pytest.raises((AttributeError, TypeError), match=remedy):
-        call(classifier)
+def test_calling_a_model_names_the_method(classifier):
+    with pytest.raises(TypeError, match="predict_labels"):
+        classifier("why")
 
 
 def test_an_encoder_takes_a_lora_rank(tmp_path):
