@@ -6,7 +6,7 @@ set -eu
 cd "$(dirname "$0")/.."
 project=$PWD
 tools=${SPARKDL_ARM_TOOLS:-$PWD/.venv-arm}
-packages=(numba numpy pandas pyarrow safetensors threadpoolctl tqdm jinja2 typing-extensions cryptography
+packages=(filelock numba numpy pandas pyarrow safetensors threadpoolctl tqdm jinja2 typing-extensions cryptography
   pytest pytest-timeout hypothesis)
 
 install() { # qemu, Python and the packages, into the current folder

@@ -11,7 +11,6 @@ owner of the installed package or Python environment, and are not world-writable
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import hashlib
 import logging
@@ -20,9 +19,8 @@ import pickle
 import stat
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -195,27 +193,13 @@ def hold_compile_lock(name: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[
 
     The lock only avoids duplicate compilation, so it is skipped where the file system cannot provide it.
     """
-    descriptor = None
-    if (folder := find_writable_folder()) is not None:
-        with suppress(OSError):
-            descriptor = os.open(folder / f"{name}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    if descriptor is None:
-        yield True
-        return
-    try:
-        yield _acquire_file_lock(descriptor, time.monotonic() + timeout_s)
-    finally:
-        os.close(descriptor)
+    from filelock import FileLock, Timeout
 
-
-def _acquire_file_lock(descriptor: int, deadline: float) -> bool:
-    while True:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(0.02)
-        except OSError:  # a file system without locks
-            return True
+    is_taken = False
+    with ExitStack() as stack:
+        if (folder := find_writable_folder()) is not None:
+            try:
+                stack.enter_context(FileLock(folder / f"{name}.lock", timeout_s))
+            except (OSError, NotImplementedError) as error:
+                is_taken = isinstance(error, Timeout)
+        yield not is_taken
