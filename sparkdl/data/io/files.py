@@ -357,9 +357,10 @@ def _choose_table_format(files: Sequence[DataFile], declared: str | None) -> str
     if declared is not None:
         named = NOT_ON_SPARK.get(declared.lower(), named)
     if named is None or (declared is None and len(files) == 1):
-        with next((file for file in files if not reader_options.is_backup_file(file.path)), files[0]).open() as content:
+        first = next((file for file in files if not reader_options.is_backup_file(file.path)), files[0])
+        with first.open() as content:
             known = content.format or named or reader_options.detect_format([content.name])
-            named = known or guess_text_format(content.head, content.name)
+            named = known or guess_text_format(content.head, first.name)
     return "csv" if named == "excel" else named or "parquet"
 
 
