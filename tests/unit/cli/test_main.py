@@ -71,13 +71,12 @@ def test_task_is_inferred_from_all_labels(labels: list[float], flags: str, targe
     assert load("sparkdl.toml").loss.target == target
 
 
-def test_lists_are_used_and_unsupported_columns_are_reported(
-    frame: pd.DataFrame, caplog: pytest.LogCaptureFixture
-) -> None:
-    frame.assign(tags=[["a"], ["b", "c"]] * 100, nested=[{"a": 1}] * 200).to_parquet("t.parquet")
+def test_lists_and_the_fields_of_structs_are_used(frame: pd.DataFrame) -> None:
+    frame.assign(tags=[["a"], ["b", "c"]] * 100, nested=[{"a": 1}, {"a": 2}] * 100).to_parquet("t.parquet")
     assert run(f"train --data t.parquet --label x --output m {QUICK}") == 0
-    assert sparkdl.load("m").data.spec.columns["tags"].length == 2
-    assert re.search(r"'nested' .* is not used", caplog.text)
+    spec = sparkdl.load("m").data.spec
+    assert spec.columns["tags"].length == 2
+    assert "nested.a" in spec.features
 
 
 def test_single_array_column_gets_an_mlp() -> None:
