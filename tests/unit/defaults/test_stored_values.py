@@ -35,9 +35,9 @@ def fit(**arguments):
 
 def change_the_rules(monkeypatch):
     constants = {
-        "defaults.components.LR": 0.1,
-        "defaults.components.BATCH_SIZE": 8,
-        "defaults.components.EPOCHS": 1,
+        "fitting.defaults.components.LR": 0.1,
+        "fitting.defaults.components.BATCH_SIZE": 8,
+        "fitting.defaults.components.EPOCHS": 1,
         "apps.tabular.defaults.LR": 0.1,
         "apps.tabular.defaults.FEW_ROWS": 10,
         "apps.tabular.bagging.DEFAULT_VARIANTS": [Variant(lr=3)],

@@ -103,6 +103,8 @@ LIBRARIES = {
     "obstore": {"storage"},
     "cryptography": {"comm", "storage"},
     "tomli": {"_base"},
+    "tomli_w": {"_base"},
+    "filelock": {"compiled"},
     "matplotlib": {"_base", "storage", "api", "lake", "train", "planner"},
     "PIL": {"_base"},
     "python_calamine": {"data"},
