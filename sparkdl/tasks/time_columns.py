@@ -145,10 +145,10 @@ def restore_times(times: pa.Array, like: pa.Array, time_format: str) -> pa.Array
     return times.cast(like.type)
 
 
-def find_placeholder(times: pa.Array) -> int | None:
-    """Return the position of the first time such as 9999-12-31 or 0001-01-01, which stands for "unknown"."""
+def find_placeholders(times: pa.Array) -> Array:
+    """Return the positions of the times such as 9999-12-31 or 0001-01-01, which stand for "unknown"."""
     if not (pa.types.is_timestamp(times.type) or pa.types.is_date(times.type)):
-        return None
+        return np.zeros(0, np.int64)
     micros = times.cast(pa.timestamp("us", getattr(times.type, "tz", None)), safe=False).cast(pa.int64())
-    position: int = pc.index(pc.or_(pc.less(micros, PLAUSIBLE[0]), pc.greater(micros, PLAUSIBLE[1])), True).as_py()
-    return None if position < 0 else position
+    values = micros.fill_null(0).to_numpy()
+    return np.flatnonzero((values < PLAUSIBLE[0]) | (values > PLAUSIBLE[1]))

@@ -18,7 +18,7 @@ from sparkdl._base.typing import Array
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.time_columns import convert_times, find_placeholder, restore_times
+from sparkdl.tasks.time_columns import convert_times, find_placeholders, restore_times
 
 SECOND = 10**6
 HOUR = 3600 * SECOND
@@ -71,7 +71,8 @@ def read_times(rows: pa.Table, spec: HistorySpec, time_format: str) -> Times:
         return Times(column.cast(pa.int64()).to_numpy(), "", True)
     if not (pa.types.is_timestamp(column.type) or pa.types.is_date(column.type)):
         raise DataError(f"column {name!r} must hold timestamps, dates or integers; got {column.type}. Convert it.")
-    if (row := find_placeholder(column)) is not None:
+    if len(placeholders := find_placeholders(column)):
+        row = int(placeholders[0])
         owner = "".join(f" for {key} {rows[key][row].as_py()!r}" for key in spec.keys)
         raise DataError(
             f"column {name!r} must hold real times; got {column[row : row + 1].cast(pa.string())[0]}{owner}. Correct "

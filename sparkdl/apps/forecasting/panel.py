@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -26,9 +27,14 @@ from sparkdl.apps.forecasting.frequency import (
 from sparkdl.apps.forecasting.spec import TimeSeries
 from sparkdl.errors import DataError
 
+log = logging.getLogger(__name__)
+
 MAX_STANDARD_DEVIATIONS = 10.0
 MIN_COARSE_ROWS = 12  # evenly spaced rows that show that a series has a lower frequency, rather than gaps
 MAX_COARSE_RATIO = 1.15  # of the longest to the shortest distance between them, since months differ in length
+MAX_STRAYS = 2  # rows at each end of a series
+MIN_CORE_ROWS = 6  # between those
+STRAY_SPANS = 5  # a stray time is further from the core of its series than this many times the core's span
 
 
 def name_series(rows: pa.Table, keys: Sequence[str], row: int) -> Any:
@@ -165,6 +171,21 @@ class Panel:
             f"The times of a series must be regularly spaced; series {name} has {time}, which does not fit the "
             f"frequency {str(self.frequency)!r}. Aggregate the rows to regular times, or set the frequency."
         )
+
+    def drop_strays(self, steps: int) -> Panel:
+        """Return the panel without the few rows that lie very far, and more than `steps`, from the rest of a series."""
+        counts = np.bincount(self.owner)
+        trimmed = np.where(counts >= MIN_CORE_ROWS + 2 * MAX_STRAYS, MAX_STRAYS, 0)
+        first = self.position[self._starts + trimmed][self.owner]
+        last = self.position[self._starts + counts - 1 - trimmed][self.owner]
+        distances = np.maximum(first - self.position, self.position - last)
+        is_stray = (distances > steps) & (distances // STRAY_SPANS > last - first)
+        if not is_stray.any():
+            return self
+        name, time = self._describe_row(int(is_stray.argmax()))
+        log.warning("skipping %d rows far from the rest of their series, such as %s in %s", is_stray.sum(), time, name)
+        starts = np.searchsorted(self.owner[~is_stray], np.arange(len(counts) + 1))
+        return Panel(self.rows.filter(~is_stray), starts, self.spec, self.frequency, self._time_format)
 
     def describe_longest_gap(self) -> tuple[int, str]:
         """Return the most steps between consecutive rows of a series, and a message that says where they are."""

@@ -65,7 +65,8 @@ ENOUGH_WINDOWS = 50_000
 VALID_WINDOWS = 200  # with fewer series, each has several validation windows
 VALID_SHARE = 0.15  # of a series, beyond which only one horizon is held out
 FEW_HORIZONS = 10  # held out in all series, below which a fit warns about its quantiles
-STRAY_WINDOWS = 1000  # a gap of more windows suggests a wrong time
+STRAY_WINDOWS = 100  # a gap of more windows suggests a wrong time
+ISOLATED_WINDOWS = 10  # the same in training, where the loss of a true row costs nothing
 UPDATES = 600
 MAX_EPOCHS = 40
 GOLDEN_RATIO = (1 + 5**0.5) / 2
@@ -208,15 +209,16 @@ class Forecasting(HistoryTask[TimeSeries]):
         weights = tuple(measure(CombinationWeights(horizons))) if is_robust(self.state) else ForecastLoss().weights
         return ForecastLoss(*map(tuple, measure(CalibrationFactors(horizons, weights))), weights=weights)
 
-    def _build_panel(self, rows: pa.Table, starts: Array) -> Panel:
-        return Panel(rows, starts, self._long, Frequency(**self.state["frequency"]), self.state.get("time_format", ""))
+    def _build_panel(self, rows: pa.Table, starts: Array, windows: int = STRAY_WINDOWS) -> Panel:
+        panel = Panel(rows, starts, self._long, Frequency(**self.state["frequency"]), self.state.get("time_format", ""))
+        return panel.drop_strays(windows * self.state["window"])
 
     def make_training_examples(self, data: Frame) -> Frame:
         return map_series(self.reshape(data), self._long, self._cut_training_examples, EXAMPLES)
 
     def _cut_training_examples(self, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
         """Hold out the end of each series. No value of that part is in a training window."""
-        panel = self._build_panel(rows, starts)
+        panel = self._build_panel(rows, starts, ISOLATED_WINDOWS)
         split, valid, train = self._choose_origins(panel)
         yield from self._cut_examples(panel, *valid, panel.measure_naive_errors(split, self.state["season"]))
         panel.values = np.where(panel.position < split[panel.owner], panel.values, np.nan)
@@ -225,11 +227,9 @@ class Forecasting(HistoryTask[TimeSeries]):
             has_examples = True
             yield batch
         steps, description = panel.describe_longest_gap()
-        if steps <= STRAY_WINDOWS * self.state["window"]:
-            return
-        if not has_examples and len(panel.ends) == self.state["series"]:
+        has_nothing = not has_examples and len(panel.ends) == self.state["series"]
+        if has_nothing and steps > STRAY_WINDOWS * self.state["window"]:
             raise DataError(f"The series leave no window to train on; {description}")
-        log.warning("%s Its other values may otherwise be lost to training and forecasts", description)
 
     def _choose_origins(self, panel: Panel) -> tuple[Array, tuple[Array, Array], tuple[Array, Array]]:
         """Return where the held-out part of each series starts, and the validation and training windows."""
@@ -466,7 +466,8 @@ class Forecasting(HistoryTask[TimeSeries]):
         """Forecast one horizon from each series' first value in the holdout."""
         panel = self._build_panel(rows, starts)
         is_later = panel.rows[MARK].to_numpy() & ~np.isnan(panel.values)
-        origins = np.minimum.reduceat(np.where(is_later, panel.position, panel.ends[panel.owner]), starts[:-1])
+        origins = panel.ends.copy()
+        np.minimum.at(origins, panel.owner[is_later], panel.position[is_later])
         errors = panel.measure_naive_errors(origins, self.state["season"])
         series = np.flatnonzero(errors > 0)
         names = pa.array(panel.list_names())

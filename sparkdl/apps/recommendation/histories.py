@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -17,7 +18,9 @@ from sparkdl.data.shards.hashing import hash_column, mix64
 from sparkdl.errors import DataError
 from sparkdl.ops.packed_histories import concat_ranges
 from sparkdl.tasks.decoders import to_list_column
-from sparkdl.tasks.time_columns import convert_times
+from sparkdl.tasks.time_columns import convert_times, find_placeholders
+
+log = logging.getLogger(__name__)
 
 MAX_EVENTS = 5000  # of one user in training or in a set, so that a bot neither dominates the model nor slows a task
 MAX_HELD_OUT = 4  # events of one validation user
@@ -139,6 +142,14 @@ def read_times(times: pa.Array, spec: Interactions) -> pa.Array:
         return times
 
 
+def _find_undated(times: pa.Array, owners: Array) -> Array:
+    """Return the positions of the events with a placeholder time. A user without any real time keeps all events."""
+    undated = find_placeholders(times)
+    counts = np.bincount(owners)
+    has_real_time = np.bincount(owners[undated], minlength=len(counts)) < counts
+    return np.asarray(undated[has_real_time[owners[undated]]])
+
+
 def read_histories(
     rows: pa.Table, starts: Array, spec: Interactions, catalog: Catalog, where: Array | None = None
 ) -> Histories:
@@ -152,9 +163,15 @@ def read_histories(
     is_event = coded.is_valid().to_numpy(zero_copy_only=False)
     events = np.flatnonzero(is_event if where is None else is_event & where)
     owners = np.searchsorted(starts, events, "right") - 1
-    is_later = np.diff(owners, prepend=-1) > 0
+    times = None
     if spec.time is not None and len(events):
         times = read_times(rows[spec.time].take(events).combine_chunks(), spec)
+        if len(undated := _find_undated(times, owners)):
+            log.warning("skipping %d events with a placeholder such as 9999-12-31 in %r", len(undated), spec.time)
+            kept = np.delete(np.arange(len(events)), undated)
+            events, owners, times = events[kept], owners[kept], times.take(kept)
+    is_later = np.diff(owners, prepend=-1) > 0
+    if times is not None:
         if times.type != rows[spec.time].type:  # the rows are sorted by the text
             order = np.lexsort((times.cast(pa.int64()).to_numpy(), owners))
             events = events[order]

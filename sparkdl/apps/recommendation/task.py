@@ -45,7 +45,7 @@ from sparkdl.tasks.groups import (
 from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
-from sparkdl.tasks.time_columns import FORMATS, detect_time_format, find_placeholder
+from sparkdl.tasks.time_columns import FORMATS, detect_time_format
 from sparkdl.train import Metric
 from sparkdl.train.config import Training
 
@@ -53,6 +53,8 @@ log = logging.getLogger(__name__)
 
 K = 10
 CHECKED_EVENTS = 10_000
+INCLUDED_SHARE = 0.9  # of the later events, above which a history that also has them was not cut
+MAX_COLD_USERS = 50  # who may have only new items by chance
 MAX_K = 1 << 31  # no list is longer, and sums with it do not overflow
 ENTRY_BYTES = 8  # at least, for the id and the score of a listed item
 VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
@@ -246,25 +248,35 @@ class Recommendation(HistoryTask[Interactions]):
     ) -> Frame:
         """List the best items of each user in `data`, or else in `users`."""
         recommender = self.add_index(self.create_recommender(net, **options), approximate)
-        if (users := open_ids(users, self.source.user)) is not None:
-            data = _select_users(data, users, self.source)
-        _check_list_memory(recommender, data, self.source.user)
-        fields = [get_schema(data).field(self.source.user), ("recommendations", recommender.list_type)]
-        lists = self.map_users(data, recommender.recommend, pa.schema(fields))
-        self._warn_if_no_item_is_known(data)
+        users = open_ids(users, self.source.user)
+        selected = data if users is None else _select_users(data, users, self.source)
+        _check_list_memory(recommender, selected, self.source.user)
+        fields = [get_schema(selected).field(self.source.user), ("recommendations", recommender.list_type)]
+        lists = self.map_users(selected, recommender.recommend, pa.schema(fields))
+        self._require_known_item(data)
         return lists
 
-    def _warn_if_no_item_is_known(self, data: Frame) -> None:
+    def _require_known_item(self, data: Frame) -> None:
+        """Raise DataError if the events of many users have no item of the catalog, as when the ids have changed."""
         item = self.source.item
-        events = drop_nulls(select_columns(data, [item]), item)
+        events = drop_nulls(select_columns(data, [self.source.user, item]), item)
         sample = collect(events.limit(CHECKED_EVENTS) if is_spark(events) else events[:CHECKED_EVENTS])
-        ids = cast_ids(sample[item].combine_chunks(), self.catalog.ids.type, item) if len(sample) else ()
-        if len(ids) and not self.catalog.find(ids).any():
-            log.warning(
-                "the model knows no item in the first %s events, so their users get the most popular items. Column "
-                "%r has ids such as %r, and the training data had ids such as %r",
-                *(f"{len(ids):,}", item, sample[item][0].as_py(), self.catalog.ids[0].as_py()),
+        if not len(sample) or self._knows_any(sample[item]):
+            return
+        finding = (
+            f"column {item!r} has ids such as {sample[item][0].as_py()!r}, and the training data had ids such as "
+            f"{self.catalog.ids[0].as_py()!r}"
+        )
+        if len(sample[self.source.user].unique()) <= MAX_COLD_USERS:
+            log.warning("users without a known item get the most popular items: %s", finding)
+        elif not self._knows_any(count_values(events, item)["value"]):
+            raise DataError(
+                f"The model must know some of the items; {finding}. Convert the ids, or fine-tune the model on the new "
+                "items. For the most popular items, pass no events and name the users."
             )
+
+    def _knows_any(self, ids: pa.ChunkedArray) -> bool:
+        return bool(self.catalog.find(cast_ids(ids.combine_chunks(), self.catalog.ids.type, self.source.item)).any())
 
     def list_scoring_packages(self) -> tuple[str, ...]:
         return ("faiss-cpu",) if self.source.approximate else ()
@@ -311,18 +323,13 @@ class Recommendation(HistoryTask[Interactions]):
         add_up = partial(_add_up_metrics, self.add_index(self.create_recommender(net, k)), names)
         if later is not None and is_spark(later) != is_spark(data):
             raise ConfigError("data and later must both be Spark DataFrames, or neither. Convert one of them.")
-        if later is None:
-            sums = collect(self.map_users(data, add_up, schema))
-        else:
-            events = concat_marked(data, later, self.source.columns, LATER)
-            sums = collect(self.map_users(events, add_up, schema, LATER))
-        self._warn_if_no_item_is_known(data)
-        if overlap := pc.sum(sums["overlap"]).as_py():
-            log.warning(
-                "%s of the later events are also in the history, which distorts the metrics. Pass only the events that "
-                "follow it",
-                f"{overlap:,.0f}",
-            )
+        events = data if later is None else concat_marked(data, later, self.source.columns, LATER)
+        marks = () if later is None else (LATER,)
+        sums = collect(self.map_users(events, partial(add_up, True), schema, *marks))
+        self._require_known_item(data)
+        overlap = pc.sum(sums["overlap"]).as_py()
+        if overlap and count_rows(later) < min(overlap / INCLUDED_SHARE, count_rows(data)):
+            sums = collect(self.map_users(events, partial(add_up, False), schema, *marks))
         if not (users := pc.sum(sums["users"]).as_py()):
             raise DataError("There is no event to predict. Pass users with at least two items, or later events.")
         return {f"{name}_at_{k}": pc.sum(sums[name]).as_py() / users for name in names} | {"users": int(users)}
@@ -386,11 +393,6 @@ def _list_distinct_items(spec: Interactions, kind: pa.DataType, rows: pa.Table, 
     owners = np.repeat(np.arange(len(starts) - 1), np.diff(starts))
     liked = np.flatnonzero(~histories.find_disliked(rows, spec))
     firsts = liked[np.unique(histories.pair_keys(owners, codes)[liked], return_index=True)[1]]
-    if spec.time is not None:
-        times = histories.read_times(rows[spec.time].chunk(0), spec)
-        if (row := find_placeholder(times)) is not None:
-            time = times[row : row + 1].cast(pa.string())[0]
-            log.warning("%s %r has an event at %s. Correct or drop it", spec.user, rows[spec.user][row].as_py(), time)
     return pa.table({"item": coded.dictionary.take(codes[firsts])})
 
 
@@ -405,19 +407,29 @@ def _count_examples(spec: Interactions, catalog: Catalog, rows: pa.Table, starts
     return pa.table([[(targets > 0).sum()], [targets.sum()], [(-(-targets // spec.window)).sum()]], SIZES_SCHEMA.names)
 
 
-def _count_overlap(spec: Interactions, rows: pa.Table) -> int:
-    """Count the later events that the history also has. Sorting has put each after its copy."""
+def _find_overlap(spec: Interactions, rows: pa.Table) -> Array:
+    """Return whether each event is both in the history and among the later ones. Sorting has made copies adjacent."""
     if LATER not in rows.column_names or (spec.repeats and spec.time is None):
-        return 0
-    is_copy = np.diff(rows[LATER].to_numpy().astype(np.int8)) > 0
+        return np.zeros(len(rows), bool)
+    is_copy = np.arange(len(rows)) > 0
     for name in spec.columns:
         if name != spec.rating:
-            is_copy &= pc.equal(rows[name][1:], rows[name][:-1]).fill_null(False).to_numpy()
-    return int(is_copy.sum())
+            is_copy[1:] &= pc.equal(rows[name][1:], rows[name][:-1]).fill_null(False).to_numpy()
+    events = np.cumsum(~is_copy) - 1
+    later = np.bincount(events, rows[LATER].to_numpy())
+    return np.asarray(((later > 0) & (later < np.bincount(events)))[events])
 
 
-def _add_up_metrics(recommender: Recommender, names: list[str], rows: pa.Table, starts: Array) -> pa.Table:
-    sums = dict.fromkeys(["users", *names], 0.0) | {"overlap": float(_count_overlap(recommender.spec, rows))}
+def _add_up_metrics(
+    recommender: Recommender, names: list[str], keeps_history: bool, rows: pa.Table, starts: Array
+) -> pa.Table:
+    """Sum the users' metrics. An event on both sides counts as history if `keeps_history`, and else as a later one."""
+    is_shared = _find_overlap(recommender.spec, rows)
+    kept = ~is_shared
+    if is_shared.any():
+        kept |= rows[LATER].to_numpy() != keeps_history
+        rows, starts = rows.filter(kept), np.searchsorted(np.flatnonzero(kept), starts)
+    sums = dict.fromkeys(["users", *names], 0.0) | {"overlap": float((~kept).sum())}
     for users, values in recommender.measure(rows, starts):
         sums["users"] += len(users)
         for name in names:

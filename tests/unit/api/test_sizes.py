@@ -112,7 +112,7 @@ REFUSED: list[tuple[str, list[int], Callable[[Any], Any]]] = [
     ("dilation", [10**6, HUGE], lambda n: apply_to_image(nn.Conv2D(1, 3, padding="same", dilation=n))),
     ("length", [10_000], attend_to_list),
     ("steps", [10**9], lambda n: SimulateConfig(steps=n)),
-    ("gap", [10**15], lambda n: fit_forecaster(move_last_row(make_series(count=1), 38 + n))),
+    ("gap", [10**15], lambda n: fit_forecaster(move_last_row(make_series(count=1, length=8), 6 + n))),
     ("size", [10**9], lambda n: apply_to_image(nn.AdaptiveAvgPool2D(n))),
 ]
 
@@ -142,10 +142,15 @@ def test_horizon_may_exceed_the_series() -> None:
     assert len(fit_forecaster(horizon=100).forecast(make_series())) == 400
 
 
-def test_stray_time_does_not_allocate_its_gap(caplog: pytest.LogCaptureFixture) -> None:
-    rows = move_last_row(make_series(), 10**15)
-    assert fit_forecaster(rows).forecast(rows)["t"].to_pylist()[-2:] == [10**15 + 1, 10**15 + 2]
-    assert "series 3 has a gap" in caplog.text
+@pytest.mark.parametrize("time", [10**15, -(10**4)])
+def test_a_stray_time_counts_as_missing(time: int, caplog: pytest.LogCaptureFixture) -> None:
+    rows = move_last_row(make_series(), time)
+    assert fit_forecaster(rows).forecast(rows).equals(fit_forecaster(rows[:-1]).forecast(rows[:-1]))
+    assert f"such as {time} in 3" in caplog.text
+
+
+def test_a_series_may_resume_after_a_long_pause() -> None:
+    assert fit_forecaster().forecast(move_last_row(make_series(), 1000))["t"].to_pylist()[-2:] == [1001, 1002]
 
 
 @pytest.mark.parametrize("k", [10**9, sys.maxsize, HUGE])

@@ -74,13 +74,30 @@ def test_a_disliked_item_is_not_recommended_again(model):
     assert [entry["item"] for entry in lists[0]] == [entry["item"] for entry in liked if entry["item"] != 6]
 
 
-def test_unknown_items_and_overlap_are_reported(model, caplog):
-    model.evaluate_recommendations(EVENTS[EVENTS.time < 5], EVENTS[EVENTS.time == 5])
-    assert not caplog.text
-    model.evaluate_recommendations(EVENTS[EVENTS.time < 5], EVENTS[EVENTS.time > 3])
-    assert "200 of the later events are also in the history" in caplog.text
-    model.recommend(EVENTS.assign(item=EVENTS.item + 1000))
-    assert "the model knows no item" in caplog.text
+def test_an_event_on_both_sides_of_an_evaluation_counts_once(model):
+    past, later = EVENTS[EVENTS.time < 5], EVENTS[EVENTS.time == 5]
+    expected = model.evaluate_recommendations(past, later)
+    for sides in [(past, EVENTS[EVENTS.time > 3]), (past, EVENTS), (EVENTS, later)]:
+        assert model.evaluate_recommendations(*sides) == pytest.approx(expected)
+
+
+def test_other_item_ids_are_refused_but_new_items_are_not(model, monkeypatch):
+    renamed = EVENTS.assign(item=EVENTS.item + 1000)
+    for call in (model.recommend, model.evaluate):
+        with pytest.raises(DataError, match=r"must know some of the items.*1000"):
+            call(renamed)
+    assert len(model.recommend(renamed[:12])) == 2
+    assert len(model.recommend(renamed[:0], users=[1, 2])) == 2
+    monkeypatch.setattr("sparkdl.apps.recommendation.task.CHECKED_EVENTS", 600)
+    assert len(model.recommend(pd.concat([renamed, EVENTS[:1]]))) == 200
+
+
+def test_an_event_with_a_placeholder_time_is_skipped(model):
+    events = EVENTS.assign(time=[f"2024-01-0{day + 1}" for day in EVENTS.time])
+    odd = pd.concat([events, pd.DataFrame({"user": [3], "item": [30], "time": ["9999-12-31"]})])
+    assert Recommendation(SPEC).fit_state(pa.table(odd), None).state["events"] == 1000
+    assert model.recommend(odd).equals(model.recommend(events))
+    assert not model.recommend(odd[-1:]).equals(model.recommend(odd[:0], users=[3]))
 
 
 def test_random_events_do_not_beat_popularity():
