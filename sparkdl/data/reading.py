@@ -42,6 +42,7 @@ class ReadingOptions(NamedTuple):
         skips_padding: Whether the sequence networks mask the zeros of `data.pad`, and batches skip masked padding.
         balances_tokens: Whether large minibatches are divided among the workers by token count.
         reviews_guesses: Whether columns that resemble token ids, prices or tags are checked before they are read so.
+        splits_by_prompt: Whether all answers to a language model's prompt stay on one side of the validation split.
     """
 
     adapts_encodings: bool = True
@@ -70,3 +71,4 @@ class ReadingOptions(NamedTuple):
     skips_padding: bool = True
     balances_tokens: bool = True
     reviews_guesses: bool = True
+    splits_by_prompt: bool = True

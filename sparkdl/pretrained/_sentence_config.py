@@ -84,7 +84,7 @@ def choose_prompt(configs: Options, prompt: str | None, width: int) -> str:
         name = next((name for name, text in prompts.items() if text == prompt), "default")
         configs[MODEL_CONFIG] = options | {"prompts": prompts | {name: prompt}, "default_prompt_name": name}
         if MODULES not in configs:  # sentence-transformers reads prompts only from its own models
-            configs |= _describe_mean_pooling(width)
+            configs |= describe_pooling(width)
     elif options:
         options["default_prompt_name"] = None
     return prompt
@@ -94,7 +94,7 @@ def name_prompts(configs: Mapping[str, Any], prompts: Mapping[str, str], default
     """Return a copy of `configs` whose export has `prompts` under their names, and `default` as its default prompt."""
     if MODULES not in configs and not any(prompts.values()):
         return dict(configs)
-    named = dict(configs) if MODULES in configs else {**configs, **_describe_mean_pooling(width)}
+    named = dict(configs) if MODULES in configs else {**configs, **describe_pooling(width)}
     options = named.get(MODEL_CONFIG, {})
     named[MODEL_CONFIG] = options | {"prompts": {**options.get("prompts", {}), **prompts}}
     choose_prompt(named, default, width)
@@ -190,10 +190,11 @@ def _check_keys(
             raise InvalidValueError(f"{key}={value!r} in {filename} is not supported. {fix}")
 
 
-def _describe_mean_pooling(width: int) -> Options:
+def describe_pooling(width: int, flag: str = "pooling_mode_mean_tokens") -> Options:
+    """Return the files of a sentence-transformers model that pools as one of `POOLING_FLAGS` says."""
     modules = [
         {"idx": i, "name": str(i), "path": path, "type": f"sentence_transformers.models.{kind}"}
         for i, (path, kind) in enumerate([("", "Transformer"), ("1_Pooling", "Pooling")])
     ]
-    pooling = {"word_embedding_dimension": width, "pooling_mode_mean_tokens": True}
+    pooling = {"word_embedding_dimension": width, "pooling_mode_mean_tokens": False, flag: True}
     return {MODULES: modules, SENTENCE_CONFIG: {}, "1_Pooling/config.json": pooling}

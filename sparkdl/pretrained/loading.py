@@ -17,6 +17,7 @@ import numpy as np
 from sparkdl._base.fields import PretrainedName
 from sparkdl._base.limits import format_bytes
 from sparkdl._base.resources import available_memory
+from sparkdl._base.text import format_names
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.decoder import TextDecoder
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
@@ -44,7 +45,7 @@ from sparkdl.pretrained.weights import _get_folder, from_transformers
 log = logging.getLogger(__name__)
 
 WEIGHT_COPIES = 2  # that the driver holds at least: the loaded weights, and the parameter vector
-CHAT_LENGTH = 1024  # the default max_length of a language model
+CHAT_LENGTH = 8192  # the largest default max_length of a language model, to which every row is padded
 MIN_LENGTH = 3  # two special tokens and one of the text
 BUFFERS = r".*\.(position_ids|token_type_ids|inv_freq|num_batches_tracked)$"
 PRETRAINING_LAYERS = r"(cls|lm_head|vocab_\w+|pooler)\.|embeddings\.mask_token"
@@ -169,6 +170,7 @@ def _load_encoder(
         image_net = ImageEncoder(body, processor.size, mean, std)
         image_net.out_shape((processor.size, processor.size, 3))  # checks the size
         encoder = Encoder(source.name, "", image_net, processor, configs, head=head)
+    source._check_offline_gaps()
     rename = functools.partial(_normalize_tensor_name, family=architecture)
     tensors = {rename(name): value for name, value in source.read_weights().items()}
     merge_adapter(source, tensors, rename)
@@ -179,8 +181,7 @@ def _load_encoder(
     output_layer = heads.read_output_layer(configs[CONFIG], head, tensors)
     weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
     pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", "embeddings.mask_token"))}
-    source._warn_of_offline_gaps()
-    _warn_of_unused_tensors(source, configs[CONFIG], tensors)
+    _check_unused_tensors(source, encoder, tensors)
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler, output_layer=output_layer)
 
 
@@ -208,24 +209,28 @@ def _load_language_model(
         net = replace(net, tied=False)
     encoder = Encoder(source.name, "", net, Tokenizer(definition, max_length), configs | chat_configs, head=ANSWERS)
     weights = from_transformers(tensors, encoder.tensor_mappings, net.declare_params((max_length,)))
-    _warn_of_unused_tensors(source, configs[CONFIG], [name for name in tensors if name != OUTPUTS])
+    _check_unused_tensors(source, encoder, [name for name in tensors if name != OUTPUTS])
     return replace(encoder, revision=source.revision, weights=weights)
 
 
-def _warn_of_unused_tensors(source: ModelSource, config: dict[str, Any], names: Iterable[str]) -> None:
-    """Warn about the checkpoint tensors in `names` that the architecture does not use.
+def _check_unused_tensors(source: ModelSource, encoder: Encoder, names: Iterable[str]) -> None:
+    """Reject the checkpoint tensors in `names` that belong to the model's body, and report those of unknown heads.
 
     The tensors of a classification head are not reported here, because `warn_of_dropped_head` reports an unused head.
     """
+    config = encoder.configs[CONFIG]
     family = get_family(config)
     head = r"(pre_)?classifier\." if heads.find_head(config) else ""
     expected = "|".join(filter(None, [BUFFERS, PRETRAINING_LAYERS * (family.modality != "chat"), family.unused, head]))
-    if unused := sorted(name for name in names if not re.match(expected, name)):
-        log.warning(
-            "%s stores %d tensors that its architecture does not use (%s), so its outputs may differ from those of "
-            "the model that was saved. Check config.json",
-            *(source.name, len(unused), ", ".join(unused[:3] + ["..."] * (len(unused) > 3))),
+    unused = sorted(name for name in names if not re.match(expected, name))
+    body = {mapping.sources[0].partition(".")[0] for mapping in encoder.tensor_mappings}
+    if not source.stored_version and (lost := [name for name in unused if name.partition(".")[0] in body]):
+        raise InvalidValueError(
+            f"{CONFIG} must describe all stored layers, but has no place for {format_names(lost)}. Correct its number "
+            "of layers and its options for biases"
         )
+    if unused:
+        log.warning("%s stores tensors that its architecture does not use: %s", source.name, format_names(unused))
 
 
 def _normalize_tensor_name(name: str, family: Architecture) -> str:
@@ -264,15 +269,13 @@ def _read_text_encoder(
     """Build a text encoder without weights, and add the files of its tokenizer and pooling to `configs`."""
     has_own_pooling = heads.get_layout(configs[CONFIG], head) is None
     configs |= _sentence_config.read_configs(source) if has_own_pooling else {}
-    if body.causal and _sentence_config.MODULES not in configs:
-        log.warning(
-            "%s has no modules.json, so its embedding is the mean of its tokens. Models such as Qwen3-Embedding need "
-            "the last token; save them with sentence-transformers",
-            source.name,
-        )
+    # In a decoder, only the last token has seen the whole text.
+    pools_last = body.causal and _sentence_config.MODULES not in configs and source.stored_version not in (1, 2)
+    configs |= _sentence_config.describe_pooling(body.width, "pooling_mode_lasttoken") if pools_last else {}
     prompt = _sentence_config.choose_prompt(configs, prompt, body.width)
     tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length, head)
     tokenizer = replace(tokenizer, prompt=prompt, definition=fit_to_embeddings(tokenizer.definition, body.vocabulary))
+    tokenizer = replace(tokenizer, version=3) if pools_last else tokenizer
     if has_own_pooling:
         body = replace(body, **_sentence_config.build_output_arguments(configs, tokenizer._count_prompt_tokens()))
     if head:  # the values of a unit vector are too small for the learning rate of an output layer
@@ -300,8 +303,8 @@ def _read_tokenizer(
     if source._skips_options:
         return Tokenizer(build_basic_definition(source, options), max_length, lowercase)
     # Without a space before every word, transformers cannot give a list of words the tokens of their text.
-    is_new_tagger = head == "words" != heads.find_head(configs[CONFIG])
-    adds_space = is_new_tagger and get_family(configs[CONFIG]).needs_prefix_space and source.adds_prefix_space
+    is_new_tagger = head == "words" != heads.find_head(configs[CONFIG]) and source.stored_version not in (1, 2)
+    adds_space = is_new_tagger and get_family(configs[CONFIG]).needs_prefix_space
     options |= {"add_prefix_space": True} if adds_space else {}
     definition = build_definition(source, options, configs[CONFIG], lowercase)
     return Tokenizer(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 import re
 from functools import cached_property
@@ -20,8 +19,6 @@ from sparkdl.pretrained._hub import ADAPTER_CONFIG, CONFIG, HubModel
 from sparkdl.pretrained.shipped import find_shipped_model
 from sparkdl.storage.files import Files
 from sparkdl.storage.session import open_session_filesystem
-
-log = logging.getLogger(__name__)
 
 WEIGHTS = "model.safetensors"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -55,7 +52,7 @@ class ModelSource:
     ) -> None:
         self.name = name
         self._skips_options = _skips_options  # of the tokenizer and of sentence-transformers
-        self.adds_prefix_space = True  # to a new RoBERTa tagger's text; false for checkpoints with version 2
+        self.stored_version = 0  # `Tokenizer.version` of the checkpoint that reloads the model, if one does
         self._hub = HubModel(name, revision)
         self._digest = hashlib.sha256()
         self._contents = _contents  # receives the files that are read
@@ -162,9 +159,12 @@ class ModelSource:
     def _describe_offline_gaps(self) -> str:
         return f" {self._hub.describe_gaps()}" if self._hub.gaps else ""
 
-    def _warn_of_offline_gaps(self) -> None:
-        if any(name in OUTPUT_CONFIGS for name in self._hub.gaps):
-            log.warning("The embeddings may differ from those of the complete model. %s", self._hub.describe_gaps())
+    def _check_offline_gaps(self) -> None:
+        if not self.stored_version and any(name in OUTPUT_CONFIGS for name in self._hub.gaps):
+            raise ConfigError(
+                f"Missing files may change the embeddings. {self._hub.describe_gaps()} If the model has no such files, "
+                f"pass {str(self._hub.folder / 'snapshots' / self._hub.commit)!r} as its name."
+            )
 
     def read_weights(self, *, folder: str = "") -> dict[str, Array]:
         """Read all floating-point tensors as float32, from one safetensors file or from several shards.

@@ -87,7 +87,8 @@ class Tokenizer(SharedDefinition):
         truncation_side: The end from which a long text loses tokens, "right" or "left".
         split_special_tokens: Whether a special token inside a text, such as "[SEP]", is treated as ordinary text.
         version: The rules by which the model's files were read. Version 1 ignores some options.
-            Version 3 is that of a new byte-level tagger, which also reads a space before the first word.
+            Version 3 is that of a new byte-level tagger, which also reads a space before the first word, and of a
+            decoder without modules.json that is pooled by its last token.
     """
 
     definition: str = field(repr=False)

@@ -58,6 +58,9 @@ READING_SINCE = {
     9: ("preserves_images", "reads_contents", "follows_modules", "skips_padding"),
     10: ("balances_tokens", "reviews_guesses"),
 }
+# The `ReadingOptions` that no numbered version had. They are off in every record that lacks them.
+LATER_READING = ("splits_by_prompt",)
+NGRAM_WORDS = 1000  # that the numbered versions read of a text by default
 # The `LocalStepPolicy` of versions 6 and 7. Earlier ones derived nothing, and checkpoints of later ones store theirs.
 LOCAL_STEPS = {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"}
 
@@ -172,6 +175,11 @@ def iter_unstored_identities(identity: str) -> Iterator[str]:
         yield json.dumps([*data, settings], sort_keys=True)
 
 
+def _list_stored_reading(version: int | None) -> dict[str, Any]:
+    """Return the `ReadingOptions` in which a record with this `data.defaults_version` differs from today's."""
+    return convert_defaults_version(version) | dict.fromkeys(LATER_READING, False)
+
+
 def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
     for section, table in config.items():
         if isinstance(table, Mapping):
@@ -201,18 +209,19 @@ def _mark_custom_kinds(value: Any) -> Any:
 
 
 def _mark_text_columns(data: Any, release: str | None) -> Any:
-    """Copy a `DataInfo`, and name how the release that trained its language model or tagger has read the text."""
-    columns = (data or {}).get("spec", {}).get("columns", {})
-    if not any(kind["kind"] in ("chat", "tagged_text") for kind in columns.values()):
+    """Copy a `DataInfo`, and name how the release that trained the model has read its texts."""
+    if "table" not in (data or {}).get("preprocess", ()):
         return data
     data = copy.deepcopy(data)
-    kinds = [*data["spec"]["columns"].values(), *(column["kind"] for column in data["preprocess"].get("table", ()))]
+    kinds = [*data["spec"].get("columns", {}).values(), *(column["kind"] for column in data["preprocess"]["table"])]
+    if "splits_by_prompt" not in data.get("reading", ()):
+        for kind in (kind for kind in kinds if kind["kind"] == "text" and not kind.get("encoder")):
+            kind["_default_words"] = NGRAM_WORDS
     for kind in (kind for kind in kinds if kind["kind"] in ("chat", "tagged_text")):
         trained_by = kind.pop("_release", release)  # which 0.9.0 added when it saved such a model again
         if trained_by == "0.7.0":
             kind["_reads_whole_text"] = True
         if kind["kind"] == "chat" and trained_by in ("0.7.0", "0.8.0"):
-            kind["_keeps_markup"] = True
             kind.setdefault("prompt_format", "text" if trained_by == "0.7.0" else "chat")
     return data
 
@@ -224,7 +233,7 @@ def _upgrade_data(data: dict[str, Any]) -> dict[str, Any]:
     was_built_in = "reading" in data and (name == "segmentation" or "preserves_images" in data["reading"])
     if name in ("segmentation", "tagging", "generation") and (data.get("replaces_task") or not was_built_in):
         spec["task"] = f"custom_{name}"
-    reading = convert_defaults_version(spec.pop("defaults_version", 1)) | data.get("reading", {})
+    reading = _list_stored_reading(spec.pop("defaults_version", 1)) | data.get("reading", {})
     return data | {"spec": spec, "reading": reading}
 
 
@@ -247,7 +256,7 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def _upgrade_journal(settings: dict[str, Any]) -> dict[str, Any]:
     if "run" not in settings:
-        settings["data.reading"] = convert_defaults_version(settings.pop("data.defaults_version", 1))
+        settings["data.reading"] = _list_stored_reading(settings.pop("data.defaults_version", 1))
     return _upgrade_settings(settings)
 
 
@@ -258,7 +267,7 @@ def _upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
     # The oldest format describes no data. Such a fit has always been resumed with version 2.
     data = about.get("data") or {}
     version = data.get("spec", {"defaults_version": 2}).get("defaults_version", 1) or LAST_VERSION
-    about["reading"] = convert_defaults_version(version)
+    about["reading"] = _list_stored_reading(version)
     if "spec" in data:
         about["data"] = _mark_text_columns(data, state.get("versions", {}).get("sparkdl"))
     if "settings" in about:

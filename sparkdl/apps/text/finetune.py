@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import json
 import logging
 import math
 import operator
@@ -79,6 +80,18 @@ def name_encoder_weights(model: Model, encoders: Sequence[Encoder], prefixes: Se
     return weights
 
 
+def check_input_order(net: Layer, info: DataInfo) -> None:
+    """Raise ConfigError if a Graph's encoder would read another column than the one that its input is named after."""
+    names = {column: name for column, (_, name) in find_column_encoders(net, info.shape).items()}
+    if column := next((column for column, name in names.items() if name != column), None):
+        order = [names.get(feature, feature) for feature in info.spec.features]
+        fix = f"Set data.features = {json.dumps(order)}, or list" if {*order} == {*info.spec.features} else "List"
+        raise ConfigError(
+            f"A Graph's inputs must be in the order of the features; its input {names[column]!r} would receive the "
+            f"column {column!r}. {fix} the inputs in the order {', '.join(info.spec.features)}."
+        )
+
+
 def match_columns_to_encoders(net: Layer, info: DataInfo) -> list[str]:
     """Return the parameter prefix of the encoder layer that reads each fine-tuned column, in column order."""
     tuned = {f.column.name: f.kind.get_encoder() for f in list_pretrained_features(info) if f.kind.is_fine_tuned}
@@ -91,15 +104,7 @@ def match_columns_to_encoders(net: Layer, info: DataInfo) -> list[str]:
                 f"in the order of the features, {', '.join(info.spec.features)}, and give this one the shape "
                 f"{encoder.in_shape}."
             )
-        prefix, input_name = readers[column]
-        if input_name != column:
-            log.warning(
-                "the Graph's input %r receives the column %r and its encoder, because inputs are matched by position. "
-                "List them in the order of the features, %s",
-                input_name,
-                column,
-                ", ".join(info.spec.features),
-            )
+        prefix, _ = readers[column]
         first = owners.setdefault(prefix, column)
         if (tuned[first].revision, tuned[first].net) != (encoder.revision, encoder.net):
             raise ConfigError(

@@ -69,9 +69,12 @@ def _save_language_model(
             path,
         )
         return
-    encoder.export(path, overwrite)
     if encoder.configs["config.json"]["model_type"] == "qwen2" and QWEN_SPLIT not in encoder.chat_format.definition:
-        log.warning("AutoTokenizer splits text by Qwen's rules, unlike %s. Load it with PreTrainedTokenizerFast", path)
+        raise ConfigError(
+            f"AutoTokenizer splits the texts of every merged Qwen2 model by Qwen's rules, but {kind.encoder!r} has "
+            "other ones. Pass adapter_only=True, whose export keeps the tokenizer."
+        )
+    encoder.export(path, overwrite)
 
 
 def _describe_output(model: Scorer, W: Array, b: Array) -> OutputLayer:

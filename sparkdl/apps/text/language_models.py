@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import operator
 from collections.abc import Callable, Collection
@@ -30,8 +29,7 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.shard import Shard
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.kinds.chat import QUOTED_CHAT
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.defaults.components import FitComponents
 from sparkdl.fitting.defaults.constraints import Constraints
 from sparkdl.fitting.recipes.base import Choice, Origin, Recipe
@@ -43,8 +41,6 @@ from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained.chat import MARKUP
 from sparkdl.tasks.lifecycle import Network
 from sparkdl.train import Metric, MetricSet
-
-log = logging.getLogger(__name__)
 
 SOURCE = SettingSource("language models", __name__)
 BATCH = 16
@@ -62,6 +58,7 @@ def choose_prompt_format(spec: DataSpec, source: base.Source) -> DataSpec:
     """Return `spec` with `prompt_format` "auto" resolved to "chat" or "text" from a sample of the first rows.
 
     The spec is unchanged if the format is already set, or if the sampled prompts and answers are all plain text.
+    Raise ConfigError if most prompts could be either chats or quoted transcripts.
     """
     kind = get_chat_kind(spec)
     if kind.prompt_format != "auto":
@@ -72,7 +69,12 @@ def choose_prompt_format(spec: DataSpec, source: base.Source) -> DataSpec:
         rows = source.sample_rows([field.name for field in source.get_fields(names)], FORMAT_ROWS)
         chats = [chat for row in rows if (chat := parse_chat(row[0]))]
         if chats and sum(map(awaits_answer, chats)) < MOST_ROWS * len(chats):
-            log.warning("column %r: %s", names[0], QUOTED_CHAT)
+            if 2 * len(chats) > len(rows):
+                raise ConfigError(
+                    f"Column {names[0]!r} holds lists of messages as strings, some of which await no answer. Set "
+                    'model.prompt_format = "text" to read each string as it is written, or "chat" to parse it. '
+                    "To learn only the answers in the chats, omit the label."
+                )
             chosen = "text"
         elif not chats and not any(MARKUP.match(row[0].strip()) or parse_chat(str(row[-1])) for row in rows):
             return spec

@@ -74,7 +74,8 @@ class DuplicateRowTrainValidSplitter:
         `valid` is true if the block was initially assigned to the validation set.
         """
         spec = self._packing.spec
-        splits_copies = spec.random_valid_fraction and not spec.key
+        is_grouped = spec.key or (spec.has_answers and spec.reading.splits_by_prompt)
+        splits_copies = spec.random_valid_fraction and not is_grouped
         is_sampled = self._packing.features.table or spec.target != "classes"
         if not splits_copies and (valid or not is_sampled):
             yield valid, rows

@@ -38,6 +38,7 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import select_identifying_bytes
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.kinds.base import EncodedCategories
+from sparkdl.data.tabular.kinds.chat import hash_prompts
 from sparkdl.data.tabular.long_values import VocabularyGuard
 from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.data.text.values import (
@@ -345,6 +346,8 @@ class _ShardFormatConverter:
             valid = is_later
         elif spec.valid_column is not None:
             valid = np.asarray(keys[spec.valid_column].to_numpy(zero_copy_only=False))
+        elif spec.has_answers and spec.reading.splits_by_prompt and not spec.key:
+            valid = validation_mask(hash_prompts(self._stored["v"]), spec.random_valid_fraction)
         else:
             valid = validation_mask(h, spec.random_valid_fraction, moved=self._packing._corrections.moved)
         self.stats._receipt.checksum += int(h.sum(dtype=np.uint64))

@@ -62,11 +62,6 @@ def find_suspicious_columns(
             yield warning
         if not present:
             yield f"column {name!r} has no value in any training row. Remove it from data.features."
-        elif stats.truncated[name]:
-            yield (
-                f"column {name!r}: {stats.truncated[name]:,} of {present:,} training texts are too long and were "
-                "truncated. Set max_length in data.columns to change the limit."
-            )
         elif name in declared:
             continue
         elif counts is not None:

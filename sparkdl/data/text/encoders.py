@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
 KINDS_BY_MODALITY: dict[str, type[PretrainedKind]] = {kind.modality: kind for kind in (Text, Image, Chat)}
-TUNED_LENGTH = 1024  # the default max_length at which an encoder with rotary positions is fine-tuned
 MODEL_INPUTS = {
     "text": "one column of texts or words, or two for pairs of texts",
     "image": "one column of images",
@@ -120,7 +119,7 @@ def load_encoders(spec: DataSpec, *, is_finished: bool = False) -> DataSpec:
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
             encoder = _load_column_encoder(name, kind, kind.revision)
-            loaded[kind] = kind.with_encoder(encoder if is_finished else _adapt_processor(encoder, kind, spec))
+            loaded[kind] = kind.with_encoder(encoder if is_finished else _adapt_processor(encoder, spec))
             loaded[kind].get_encoder().warn_of_dropped_head()
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
@@ -232,7 +231,7 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
 
     try:
         source = ModelSource(column_kind.encoder, revision or None, _skips_options=version == 1)
-        source.adds_prefix_space = version not in (1, 2)
+        source.stored_version = version
         encoder = load_from_source(source, **column_kind._get_load_options())
     except ConfigError as e:
         raise EncoderLoadError(str(e)) from e
@@ -245,17 +244,10 @@ def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str
     return encoder
 
 
-def _adapt_processor(encoder: Encoder, kind: PretrainedKind, spec: DataSpec) -> Encoder:
-    """Return the encoder with its preprocessing adapted for training.
-
-    An image encoder uses the spec's pixel range, and skips its center crop if the label rules out cropping. A
-    fine-tuned text encoder with rotary positions gets a default maximum length that limits its activation memory.
-    """
+def _adapt_processor(encoder: Encoder, spec: DataSpec) -> Encoder:
+    """Give an image encoder the spec's pixel range, and remove its center crop if the label rules out cropping."""
     from sparkdl.pretrained.images import ImageProcessor
 
-    is_rotary = getattr(encoder.net, "is_rotary", False)
-    if isinstance(kind, Text) and kind.is_fine_tuned and not kind.max_length and is_rotary:
-        return encoder.with_max_length(min(encoder.in_shape[0], TUNED_LENGTH))
     if not isinstance(processor := encoder.processor, ImageProcessor):
         return encoder
     shorter_side = None if forbids_cropping(spec) else processor.shorter_side

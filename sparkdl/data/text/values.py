@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 import pyarrow as pa
@@ -67,6 +67,14 @@ class VariableLengthKind(Kind):
     ) -> Payloads:
         """Serialize a column's values for training or evaluation. A subclass may include `labels` in the input."""
         return self._serialize(name, values, missing, problems)
+
+    def count_truncated(
+        self, name: str, values: Payloads, others: Sequence[Payloads], problems: InvalidRowCollector
+    ) -> None:
+        """Add the rows that the network reads only in part to `problems`. `others` are the other serialized columns.
+
+        :meta private:
+        """
 
     def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
         """Return the byte strings that the shards store. With `keeps_originals`, images stay whole."""
@@ -127,6 +135,9 @@ def serialize_columns(
         headers[:, HASH], headers[:, TRUNCATED] = np.frombuffer(digests, "<u8"), values.truncated
         headers[:, SIZE] = list(map(len, values.payloads))
         by_column[i] = values
+    kinds = {i: cast(VariableLengthKind, columns[i].kind) for i in by_column}
+    for i, kind in kinds.items():
+        kind.count_truncated(columns[i].name, by_column[i], [by_column[k] for k in kinds if k != i], problems)
     return by_column
 
 

@@ -20,6 +20,7 @@ from sparkdl.ops.scratch import allocate_aligned
 
 RELATIVE_BUCKETS = 32
 MAX_WHOLE_TOKENS = 8192  # a longer sequence attends in blocks of queries, which bounds the memory of its scores
+MAX_KEPT_KEYS = 1024  # with more keys per query, the backward pass computes the weights again, head by head
 
 
 class PackedAttention:
@@ -62,15 +63,25 @@ class PackedAttention:
 
     def _attend(self, window: int, *group: Array) -> Any:
         """Compute attention for one group (q, k, v, out) of equal-length sequences. Return the backward cache."""
+        length = group[0].shape[2]
+        keeps = self.for_backward and min(window or length, length) <= MAX_KEPT_KEYS
+        weights = self._compute_weights(window, keeps, *group)
+        return weights if keeps else None
+
+    def _compute_weights(self, window: int, for_backward: bool, *group: Array) -> Any:
         q, k, v, out = group
         if q.shape[2] > (window or MAX_WHOLE_TOKENS):
-            return ops.windowed_attention(q, k, v, window or q.shape[2], self.net.causal, out, self.for_backward)
-        return ops.attention(q, k, v, None, self.net.causal, out, for_backward=self.for_backward)
+            return ops.windowed_attention(q, k, v, window or q.shape[2], self.net.causal, out, for_backward)
+        return ops.attention(q, k, v, None, self.net.causal, out, for_backward=for_backward)
 
     def _backprop(self, window: int, P: Any, *group: Array) -> None:
         """Backpropagate through attention for one group (q, k, v, dy, dq, dk, dv), writing to dq, dk and dv."""
         q, k, v, dy, dq, dk, dv = group
-        if q.shape[2] > (window or MAX_WHOLE_TOKENS):
+        if P is None:
+            for head in range(q.shape[1]):
+                own = [each[:, head : head + 1] for each in group]
+                self._backprop(window, self._compute_weights(window, True, *own[:3], np.empty_like(own[0])), *own)
+        elif q.shape[2] > (window or MAX_WHOLE_TOKENS):
             ops.windowed_attention_grad(q, k, v, P, dy, dq, dk, dv)
         else:
             ops.attention_grad(q, k, v, P, dy, dq, dk, dv, causal=self.net.causal)

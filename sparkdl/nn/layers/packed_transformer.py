@@ -20,7 +20,7 @@ from sparkdl.nn.initializers import LecunUniform, RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.attention import estimate_attention_cost
 from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.packed_attention import RELATIVE_BUCKETS
+from sparkdl.nn.layers.packed_attention import MAX_KEPT_KEYS, RELATIVE_BUCKETS
 from sparkdl.nn.layers.transformer_options import HEAD_NORMS, NO_POOLING, TransformerOptions
 from sparkdl.nn.layers.transformer_pass import TransformerPass
 
@@ -126,7 +126,8 @@ class PackedTransformer(TransformerOptions):
 
         :meta private:
         """
-        return np.asarray(self.depth * lengths * (8 * self.width + 3 * self.hidden + self.heads * lengths))
+        keys = np.minimum(lengths, MAX_KEPT_KEYS)
+        return np.asarray(self.depth * lengths * (8 * self.width + 3 * self.hidden + self.heads * keys))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, list[_SequenceChunk]]]:
         y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -10,10 +10,12 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._base.fields import COUNT, NATURAL, check_choice
+from sparkdl._base.omissions import OverridableDefaultInt
 from sparkdl._base.typing import Array
 from sparkdl.data.conventions.chats import CHAT_NAMES, Message, awaits_answer, join_chat, parse_chat, read_prompt
 from sparkdl.data.io.arrow import is_list, is_number, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.shards.hashing import hash_column
 from sparkdl.data.stats.invalid_rows import NOT_A_CHAT, InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
@@ -27,12 +29,12 @@ if TYPE_CHECKING:
 NO_TOKENS = np.empty(0, np.int32)
 CHECKED_ROWS = 4  # of each batch, on which the template is checked
 GENERATION_OPTIONS = ("max_new_tokens", "temperature", "seed")
-QUOTED_CHAT = (
-    'a prompt that quotes a transcript is read as text. To read it as messages, set prompt_format to "chat", under '
-    '[model] in the fit or in from_pretrained. "text" keeps this reading without a warning.'
-)
+MAX_ODD_SHARE = 0.01  # of the rows, which a fit may skip or learn with a second answer
+QUOTED_CHAT = 'a prompt that quotes a transcript is read as it is written, unless prompt_format is "chat".'
+TOO_LONG = "the chat has over {:,} tokens (max_length), and {}."
+UNLEARNED = "is left out of the loss"
 SECOND_ANSWER = (
-    'the chat already ends with a message of the role "assistant", so the label is learned as a second answer. If '
+    'the chat already ends with a message of the role "assistant", so the label would be a second answer. If '
     "the label is a rating, omit label=, and list its column in exclude=. To predict the rating, write each chat as a "
     'string, and set model.prompt_format to "text".'
 )
@@ -45,15 +47,14 @@ class Chat(PretrainedKind):
     A fit gives this kind to the feature of the task "generation". In training, the label is the answer to the last
     message, and all messages of the role "assistant" are learned. A prediction replaces a final message of that role.
 
-    A message's content may be a list of text parts. Columns of images or ratings are not read, and a label after a chat
-    that already ends with an answer causes a warning. List the columns "system" and "history" in `features` if the data
-    has only one other column of strings, or a column of messages with "role". To keep equal chats on one side of the
-    validation split, use another column as the key.
+    A message's content may be a list of text parts. Columns of images or ratings are not read, and a fit rejects labels
+    after chats that already end with an answer. List the columns "system" and "history" in `features` if the data
+    has only one other column of strings, or a column of messages with "role".
 
     A template is rejected if its tokens before an answer differ between training and generation. A template that needs
     a date gets 1 July 2025, also in an export, so that answers are reproducible. Markup that precedes every answer,
-    such as "</think>", is removed from predictions, unless the stored model keeps its markup. Tokens follow
-    `tokenizer.json`. For SmolLM2, transformers 5.27 deviates from that file where whitespace precedes a digit.
+    such as "</think>", is removed from predictions. Tokens follow `tokenizer.json`. For SmolLM2, transformers 5.27
+    deviates from that file where whitespace precedes a digit.
 
     Args:
         encoder: Hugging Face name or folder of a language model with a chat template.
@@ -61,9 +62,10 @@ class Chat(PretrainedKind):
         revision: Branch, tag or commit of the model. Defaults to the latest.
         head: Always true, because the model is the network.
         max_length: Maximum number of tokens in a row. Longer rows are counted in a warning, and are neither learned nor
-            answered. 0 means 1,024, or the model's limit if that is lower.
+            answered. 0 means the model's limit, up to 8,192, and a fit fails if over 1 % of the rows are longer.
         lora_rank: Rank of the adapters.
-        max_new_tokens: Maximum number of tokens in a generated answer.
+        max_new_tokens: Maximum number of tokens in a generated answer. If it is omitted, a fit raises it to the length
+            of the longest training row.
         temperature: 0 generates the likeliest token. A positive value divides the logits, and draws among the 50
             likeliest tokens.
         seed: Random seed for sampling with a positive `temperature`.
@@ -78,13 +80,11 @@ class Chat(PretrainedKind):
     head: bool = True
     max_length: int = field(default=0, metadata=NATURAL)
     lora_rank: int = field(default=8, metadata=COUNT)
-    max_new_tokens: int = field(default=256, metadata=COUNT)
+    max_new_tokens: int = field(default=OverridableDefaultInt(256), metadata=COUNT)
     temperature: float = 0.0
     seed: int = field(default=0, metadata=NATURAL)
     joined: tuple[str, ...] = ()
     prompt_format: Literal["auto", "text", "chat"] = "auto"
-    # Whether the answers of a stored model keep the markup that the template puts before them.
-    _keeps_markup: bool = field(default=False, kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
 
     modality = "chat"
     _tuned_dtype = "int32"
@@ -103,13 +103,29 @@ class Chat(PretrainedKind):
         names = (*GENERATION_OPTIONS, "prompt_format") if self.prompt_format == "auto" else GENERATION_OPTIONS
         return replace(self, **{name: getattr(trained, name) for name in names})
 
+    def check_training_rows(self, notices: Mapping[str, int], rows: int, is_new: bool) -> None:
+        """Raise DataError if the `notices` of reading `rows` rows show that many would be mislearned or skipped.
+
+        :meta private:
+        """
+        if (count := notices.get(SECOND_ANSWER, 0)) > MAX_ODD_SHARE * rows:
+            raise DataError(f"A label must answer its chat. In {count:,} of {rows:,} rows, {SECOND_ANSWER}")
+        encoder: Any = self.get_encoder()
+        count = notices.get(TOO_LONG.format(*encoder.in_shape, UNLEARNED), 0)
+        if is_new and not self.max_length and count > MAX_ODD_SHARE * rows:
+            raise DataError(
+                f"A training row must have at most {encoder.in_shape[0]:,} tokens; {count:,} of {rows:,} have more. "
+                f"Set model.max_length = {encoder.net.positions} to learn all rows within the model's limit and skip "
+                "the others, or shorten the rows."
+            )
+
     def decode_answers(self, answers: Sequence[Sequence[int]]) -> list[str]:
         """Return the texts of generated token IDs, without the markup that the template puts before every answer.
 
         :meta private:
         """
         chat_format = self._get_chat_format()
-        markup = "" if self._keeps_markup else chat_format.find_answer_markup()
+        markup = chat_format.find_answer_markup()
         return [chat_format.decode(ids).removeprefix(markup) for ids in answers]
 
     def _get_chat_format(self) -> ChatFormat:
@@ -187,7 +203,7 @@ class Chat(PretrainedKind):
         for row, value in enumerate(values.to_pylist()):
             ids = NO_TOKENS
             is_verbatim = self._is_verbatim(name, value, answers is None or bool(answers[row]))
-            if is_verbatim and self.prompt_format == "auto":
+            if is_verbatim and self.prompt_format == "auto" and answers is None:
                 problems.truncated[QUOTED_CHAT] += 1
             try:
                 if answers is not None:
@@ -200,9 +216,7 @@ class Chat(PretrainedKind):
             except DataError as e:
                 problems.add(name, NOT_A_CHAT, np.array([row]), str(e).rstrip("."))
             if len(ids) > limit:
-                result = "gets no answer" if answers is None else "is left out of the loss"
-                fix = "Raise max_length, under [model] in the fit or in from_pretrained"
-                problems.truncated[f"the chat has over {limit:,} tokens, and {result}. {fix}."] += 1
+                problems.truncated[TOO_LONG.format(limit, "gets no answer" if answers is None else UNLEARNED)] += 1
             yield ids if len(ids) <= limit else NO_TOKENS
 
 
@@ -230,6 +244,13 @@ def holds_messages(arrow_type: pa.DataType) -> bool:
     """Return whether a column has lists of structs or maps, as chats do."""
     is_element = (pa.types.is_struct, pa.types.is_map, pa.types.is_null)
     return is_list(arrow_type) and any(applies(arrow_type.value_type) for applies in is_element)
+
+
+def hash_prompts(payloads: Array) -> Array:
+    """Hash the tokens before the last answer of each serialized example (N,)."""
+    examples = (np.frombuffer(payload, np.int32) for payload in payloads)
+    prompts = [ids[: np.flatnonzero(ids > 0).max(initial=-1) + 1].tobytes() for ids in examples]
+    return hash_column(pa.array(prompts, pa.large_binary()))
 
 
 def _read_question(value: Any, is_verbatim: bool) -> list[Message]:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from sparkdl.pretrained.images import ImageProcessor
     from sparkdl.pretrained.tokenizer import Tokenizer
 
-MAX_WORDS = 1000  # default max_length for n-grams
+ALL_WORDS = 1 << 31  # more than any string holds
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
 CHUNK_BYTES = 1 << 16  # text that is split or hashed at once; the temporary arrays are about 100 times larger
 
@@ -155,8 +155,8 @@ class Text(PretrainedKind):
         encoder: Hugging Face model name or local folder. Without it, n-grams are used and nothing is downloaded.
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
-        max_length: Number of tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams. An encoder with
-            rotary positions, such as ModernBERT, is fine-tuned on at most 1,024 by default.
+        max_length: Number of tokens to keep. 0 means the encoder's limit, or the whole text for n-grams. A warning
+            counts the truncated rows.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
@@ -169,6 +169,8 @@ class Text(PretrainedKind):
     hash: int = field(default=1 << 17, metadata=COUNT)
     dim: int = field(default=0, metadata=NATURAL)
     prompt: str | None = field(default=None, kw_only=True)
+    # The words that a stored model's n-grams read if `max_length` is 0.
+    _default_words: int = field(default=0, kw_only=True, repr=False, compare=False, metadata={"is_derived": True})
 
     _tuned_dtype = "int32"
 
@@ -205,8 +207,24 @@ class Text(PretrainedKind):
     def choose_role(self, trained: base.ColumnSource | None) -> base.Role:
         return "text"
 
+    @property
+    def _limit(self) -> int:
+        return self.get_encoder().in_shape[0] if self.encoder else self.max_length or self._default_words or ALL_WORDS
+
+    def count_truncated(
+        self, name: str, values: Payloads, others: Sequence[Payloads], problems: InvalidRowCollector
+    ) -> None:
+        is_cut = values.truncated
+        if self.head and len(others) == 1:  # a pair shares the limit, and its longer text is cut
+            own, other = (np.array(list(map(len, each.identities))) // 4 for each in (values, *others))
+            separators, _ = self.get_tokenizer().describe_pairs()
+            is_cut = is_cut | ((own >= other) & (other > 2) & (own + other - 2 + separators > self._limit))
+        if rows := int(np.count_nonzero(is_cut)):
+            limit = f"{self._limit:,} {'tokens' if self.encoder else 'words'}"
+            problems.truncated[f"column {name!r} is truncated to fit the model's max_length of {limit}."] += rows
+
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
-        limit = self.get_encoder().in_shape[0] if self.encoder else self.max_length or MAX_WORDS
+        limit = self._limit
         full = trim_and_mask_missing(values, missing).fill_null("")
         keeps_end = self.encoder and self.get_tokenizer().truncation_side == "left"
         kept = (-CHARS_PER_TOKEN * limit,) if keeps_end else (0, CHARS_PER_TOKEN * limit)
@@ -405,6 +423,8 @@ class PretrainedFeatureEncoder(Feature):
 
         if isinstance(self.kind, Text) and self.kind.is_fine_tuned:
             return encoder.with_max_length(self.shape[0])
+        if self.kind.modality == "chat":
+            return replace(encoder, processor=replace(cast("Tokenizer", encoder.processor), max_length=self.shape[0]))
         if not isinstance(encoder.processor, ImageProcessor):
             return encoder
         stored = self.image_processor
