@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -23,8 +22,8 @@ from sparkdl.fitting.arguments.settings import Build, FitSettings, resolve_train
 from sparkdl.fitting.plan.training_plan import FitPlan, plan_training
 from sparkdl.fitting.recipes.selection import require_support
 from sparkdl.fitting.run.execution import Outcome, regroup, train
+from sparkdl.fitting.run.parents import Parent, declare_seen, isolate_first_network
 from sparkdl.fitting.run.quantiles import evaluate_on_validation_rows
-from sparkdl.fitting.run.verdict import warn_of_seen_validation_rows
 from sparkdl.fitting.shards.dataset import Dataset, read_data
 from sparkdl.nn import Layer
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -37,8 +36,6 @@ from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning._teacher_labels import WEIGHT, add_predictions, lacks_labels, open_rows, soften_labels
 from sparkdl.tuning.shard_cache import TrainingData
 
-log = logging.getLogger(__name__)
-
 
 @dataclass(frozen=True)
 class DistillationResult:
@@ -46,8 +43,10 @@ class DistillationResult:
 
     Args:
         model: The trained student, with its `verdict`.
-        teacher: The teacher's validation metrics.
-        student: The student's validation metrics.
+        teacher: The teacher's validation metrics. Without `valid`, those of a bagged teacher's first network. Empty if
+            the teacher has labeled the validation rows or may have trained on them.
+        student: The student's validation metrics. They are training scores, as its verdict says, if the teacher has
+            labeled the validation rows or may have trained on them.
         parameters: The parameter counts of the teacher and the student.
     """
 
@@ -57,8 +56,11 @@ class DistillationResult:
     parameters: tuple[int, int]
 
     def __repr__(self) -> str:
-        names = [name for name, value in self.teacher.items() if isinstance(value, float) and name in self.student]
-        rows = [(name, f"{self.teacher[name]:.4f}", f"{self.student[name]:.4f}") for name in names]
+        scores = self.teacher, self.student
+        names = [name for name, value in self.student.items() if isinstance(value, float)]
+        rows = [(name, *(f"{each[name]:.4f}" if name in each else "" for each in scores)) for name in names]
+        if names and self.model.verdict and self.model.verdict.split == "train":
+            rows.append(("validation", "", "depends on the teacher"))
         return format_table([("", "teacher", "student"), *rows, ("parameters", *(f"{n:,}" for n in self.parameters))])
 
 
@@ -115,10 +117,6 @@ def distill(
     valid = None if valid is None else open_source(valid, teacher.data.spec).data
     with source.supervise() as stop, ExitStack() as cached:
         is_unlabelled = lacks_labels(teacher, data)
-        if is_unlabelled and valid is None and not _list_token_columns(teacher):
-            log.warning(
-                "the teacher supplies missing labels, which flatters it in validation. Pass labelled rows as valid"
-            )
         if is_unlabelled or _list_token_columns(teacher):
             data = add_predictions(teacher, open_rows(teacher, data))
             if source.spark is not None:  # kept on disk, so that the teacher scores each row once
@@ -137,9 +135,11 @@ def distill(
             plan = plan_training(replace(request, separates_networks=False), dataset)
             with regroup(plan, dataset) as (plan, dataset):
                 student = train(plan, dataset, outcome)
-                outcome.model = student = _finish_student(student, teacher, request)
+                student = _finish_student(student, teacher, request)
+                rival = _find_rival(teacher, student.data, has_own_labels=is_unlabelled and valid is None)
+                outcome.model = student = student if rival is teacher else declare_seen(student)
                 if not stop.is_set:
-                    metrics = [_evaluate(model, plan, dataset, request, valid) for model in (teacher, student)]
+                    metrics = [_evaluate(m, plan, dataset, request, valid) if m else {} for m in (rival, student)]
     message = f"distillation was interrupted after {outcome.run.step:,} updates"
     propagate_stop(stop, "raise", message, outcome.model, is_complete=False)
     sizes = teacher.model.layout.size, outcome.model.model.layout.size
@@ -184,9 +184,17 @@ def _finish_student(student: TrainedModel, teacher: TrainedModel, request: FitRe
     if request.encoding is None:  # the weights of the soft labels are not a column of the user's data
         spec = replace(student.data.spec, weight=teacher.data.spec.weight)
         return replace(student, data=replace(student.data, spec=spec))
-    if teacher.verdict is not None and teacher.verdict.bags > 1:
-        return warn_of_seen_validation_rows(student, teacher.data)
     return student
+
+
+def _find_rival(teacher: TrainedModel, info: DataInfo, has_own_labels: bool) -> TrainedModel | None:
+    """Return the part of the teacher to which the student's validation rows are new, or None if there is none."""
+    if has_own_labels and info.valid_rows:
+        return None
+    parent = teacher.verdict and Parent(vars(teacher.verdict), teacher.data)
+    if parent is None or not parent.may_have_seen(info):
+        return teacher
+    return isolate_first_network(teacher) if parent.has_unseen_split(info) else None
 
 
 def _evaluate(model: TrainedModel, plan: FitPlan, dataset: Dataset, request: FitRequest, valid: Any) -> dict[str, Any]:

@@ -418,16 +418,16 @@ def _serialize_trial_weights_and_history(
     return {WEIGHTS: weights, HISTORY: History(outcome.history).to_json().encode()}
 
 
-def _combine_within_limits(models: Sequence[TrainedModel], limits: SizeLimits) -> TrainedModel:
-    """Build an ensemble of models that are sorted best first. Drop the worst until it is within the size limits."""
-    members = [model for model in models if have_same_data_encoding(model.data, models[0].data)]
-    while members:
-        combined = ensemble(members)
+def _select_members(models: Sequence[TrainedModel], limits: SizeLimits) -> list[int]:
+    """Return the positions of an ensemble's members, in models that are sorted best first, within the size limits."""
+    kept = [i for i, model in enumerate(models) if have_same_data_encoding(model.data, models[0].data)]
+    while len(kept) > 1:
+        combined = ensemble([models[i] for i in kept])
         if (excess := limits.describe_excess(combined.model, combined.data)) is None:
-            return combined
-        log.warning("the ensemble drops the worst of its %d members, because %s", len(members), excess)
-        members.pop()
-    return models[0]
+            break
+        log.warning("the ensemble drops the worst of its %d members, because %s", len(kept), excess)
+        kept.pop()
+    return kept
 
 
 def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler) -> SearchResult | None:
@@ -452,9 +452,10 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
         trial_factory.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best
     ]
     scheduler.journal.delete_unneeded_weights(best, search_finished=stop_reason is None)
-    model = models[0] if len(models) == 1 else _combine_within_limits(models, trial_factory._limits)
+    kept = _select_members(models, trial_factory._limits)
+    model = ensemble([models[i] for i in kept]) if len(kept) > 1 else models[0]
     if stop_reason is None:
-        model = trial_factory._finish(model, best[0].values)
+        model = trial_factory._finish(model, [(best[i].values, models[i]) for i in kept])
     settings = trial_factory.to_config_sections(best[0].values)
     baseline = trial_factory.baseline_hyperparameters
     return SearchResult(model, tuple(records), trial_factory.monitored_metric, settings, stop_reason, baseline)

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import functools
-import logging
 import operator
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import cached_property
@@ -37,7 +36,7 @@ from sparkdl.fitting.plan.workers import describe_cluster
 from sparkdl.fitting.recipes.selection import choose_recipe
 from sparkdl.fitting.run.execution import Outcome, finish
 from sparkdl.fitting.run.finishing import awaits_refit
-from sparkdl.fitting.run.refit import refit_on_all_rows
+from sparkdl.fitting.run.refit import combine_stages, refit_on_all_rows
 from sparkdl.fitting.shards.dataset import Dataset, explain_preparation, inherit_reading, prepare_spec
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
@@ -50,12 +49,12 @@ from sparkdl.tasks.registry import find_named_task
 from sparkdl.train import FitSpec, History, Metric
 from sparkdl.train.callbacks.base import BestModel
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
+from sparkdl.train.interrupt import INTERRUPTED
 from sparkdl.tuning._limits import OVER_LIMIT, UNITS, SizeLimits
+from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
-
-log = logging.getLogger(__name__)
 
 SEARCH = SettingSource("the search and its settings")
 HISTORY = "history.json"
@@ -222,20 +221,39 @@ class TrialFactory:
         dataset = self._read(request)
         return plan_training(request, dataset), dataset
 
-    def _finish(self, model: TrainedModel, values: Values) -> TrainedModel:
-        """Bag and calibrate the winning model or ensemble, and compare it with the baseline."""
+    def _finish(self, model: TrainedModel, members: Sequence[tuple[Values, TrainedModel]]) -> TrainedModel:
+        """Bag and calibrate the winning model or ensemble, compare it with the baseline, and refit it on all rows."""
+        values = members[0][0]
         plan, dataset = self._plan(values)
         plan.log_departures()
         plan = replace(plan, callbacks=[*plan.callbacks, BestModel(self.monitored_metric, self.tune.mode)])
         with Outcome(get_stop_request()) as outcome:
             finish(model, plan.fit_spec, plan, dataset, outcome)
             if self.tune.ensemble == 1:
-                request = self._resolve(self.settings.with_overrides(values))
-                weights = self.start.weights and self.start.weights.path
-                refit_on_all_rows(replace(request, weights=weights), plan, outcome)
-            elif awaits_refit(model.data):
-                log.warning("the members of the ensemble have not trained on the latest rows, which validate them")
+                self._refit(values, plan, outcome)
+            elif awaits_refit(model.data) and outcome.model.stop_reason != INTERRUPTED:
+                self._refit_members(members, outcome)
         return outcome.model
+
+    def _refit(self, values: Values, plan: FitPlan, outcome: Outcome) -> None:
+        request = self._resolve(self.settings.with_overrides(values))
+        refit_on_all_rows(replace(request, weights=self.start.weights and self.start.weights.path), plan, outcome)
+
+    def _refit_members(self, members: Sequence[tuple[Values, TrainedModel]], outcome: Outcome) -> None:
+        """Replace the ensemble in `outcome` by one whose members have trained on all rows."""
+        first = outcome.model
+        outcome.keep(replace(first, stop_reason=INTERRUPTED))
+        models = []
+        for values, member in members:
+            stage = outcome.start_stage()
+            stage.keep(member)
+            self._refit(values, self._plan(values)[0], stage)
+            if stage.model.stop_reason == INTERRUPTED:
+                return
+            models.append(stage.model)
+        models = [model for model in models if have_same_data_encoding(model.data, models[0].data)]
+        final = ensemble(models) if len(members) > 1 else models[0]
+        outcome.keep(replace(combine_stages(first, final), updates=final.updates))
 
     def load_trained_model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""

@@ -31,7 +31,8 @@ class Verdict:
     reads that many rows if the metrics leave open whether the predicted labels are constant.
 
     Attributes:
-        split: "valid" if the metrics are those of the validation rows, or "train" if the fit had none.
+        split: "valid" if the metrics are those of the validation rows, or "train" if the fit had none that are
+            known to be new to the model, its parent and its teacher.
         rows: Number of rows in that split.
         sample_rows: Number of those rows that the baseline was scored on.
         metrics: The model's loss and scalar metrics, by name.
@@ -94,8 +95,8 @@ class Verdict:
     def __str__(self) -> str:
         lines = [self._summary, self._format_metrics(self.split, self.metrics, self.baseline)]
         if self.later_metrics and not self.is_by_time:
-            lines.append(f"a network that trained on earlier rows scores on {self._later_summary}")
-            lines.append(self._format_metrics("later", self.later_metrics, self.later_baseline))
+            later = self._format_metrics("later", self.later_metrics, self.later_baseline)
+            lines[:0] = [f"a network that trained on earlier rows scores on {self._later_summary}", later]
         return "\n".join(lines)
 
     @property

@@ -83,10 +83,8 @@ class BaggingRules:
             if constraints.allows_average:
                 callbacks = shorten_patience(callbacks, constraints.given.callbacks, fit_spec.training)
         rotates = self._can_rotate_folds(fit_spec)
-        derives_from_bags = rotates and SAVED_BAGS in (self.origin.network_config or {})
-        ancestor = self.origin.data if derives_from_bags else None
         variants = self._list_variants(selects)
-        finisher = Bagging(bags, rotates, ancestor, variants=variants, selects=selects, uses_all_rows=True)
+        finisher = Bagging(bags, rotates, variants=variants, selects=selects, uses_all_rows=True)
         finisher = replace(finisher, backtests=not self.origin.is_warm_start, shrinks=self._shrinks)
         changed = {"optimizer": fit_spec.optimizer, "training": fit_spec.training, "callbacks": callbacks}
         decisions = [*choice.decisions, Decision(SOURCE, changed)]

@@ -25,12 +25,11 @@ from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selector
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import flatten_settings
-from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.fitting.defaults.columns import is_large_table
 from sparkdl.fitting.run.finishing import FinishedLoop, Finisher, assess, has_converged
 from sparkdl.fitting.run.shrinkage import shrink_and_assess
-from sparkdl.fitting.run.verdict import add_verdict, warn_of_seen_validation_rows
+from sparkdl.fitting.run.verdict import add_verdict
 from sparkdl.nn.bags import join_bags, name_bag_parameter
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.callbacks.base import Callbacks
@@ -48,8 +47,6 @@ class Bagging(Finisher):
     Attributes:
         bags: Number of separately trained networks in the model.
         rotates_folds: Whether the other networks may train on the validation rows.
-        ancestor: The training data of the bagged model that this model was warm-started from, if that model trained on
-            validation rows.
         variants: The hyperparameters of the other networks.
         selects: Whether the model consists of the best variants, instead of the first network and each variant in turn.
         uses_all_rows: Whether every second network trains on all rows, if the folds rotate.
@@ -59,7 +56,6 @@ class Bagging(Finisher):
 
     bags: int
     rotates_folds: bool
-    ancestor: DataInfo | None
     variants: Sequence[Variant] = field(default=(Variant(),), kw_only=True)
     selects: bool = field(default=False, kw_only=True)
     uses_all_rows: bool = field(default=False, kw_only=True)
@@ -109,7 +105,7 @@ class Bagging(Finisher):
         if self.backtests and is_complete and model.stop_reason != INTERRUPTED:
             loop.keep(replace(model, stop_reason=INTERRUPTED))
             model = add_later_metrics(model, first, loop, self.bags, self._started)
-        return model if self.ancestor is None else warn_of_seen_validation_rows(model, self.ancestor)
+        return model
 
     def _add_bags_and_assess(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         networks = f"{self.jobs} varied" if self.selects else f"the rest of the {self.bags}"

@@ -525,7 +525,8 @@ def _extract_weights(model: TrainedModel) -> SavedWeights:
         net = None
     checksum = compute_checksum(raw)["crc32"]
     data = json.loads(json.dumps(state.data))
-    return SavedWeights("the model in weights", from_safetensors(raw), checksum, data, net, dict(state.encoders))
+    weights = SavedWeights("the model in weights", from_safetensors(raw), checksum, data, net, dict(state.encoders))
+    return weights._replace(verdict=state.verdict)
 
 
 def _forget_objective(checkpoint: Checkpoint, fit_spec: FitSpec, run: TrainState) -> None:

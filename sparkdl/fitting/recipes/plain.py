@@ -139,7 +139,7 @@ class NetworkFinisher(Finisher):
         if model.stop_reason == INTERRUPTED:
             return model
         loop.keep(model)
-        finished = settle_statistics(model, loop)
+        finished = model if loop.freeze else settle_statistics(model, loop.fit_spec, loop.shards, loop.backend)
         complete = shrink_and_assess if self.shrinks and model.stop_reason is None else assess
         return complete(finished, loop, is_changed=finished.params is not model.params)
 

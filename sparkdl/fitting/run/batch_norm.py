@@ -13,12 +13,14 @@ import numpy as np
 
 from sparkdl._base.typing import Array
 from sparkdl.api.model import TrainedModel
+from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data.info import encode_out_of_fold
-from sparkdl.fitting.run.finishing import FinishedLoop
 from sparkdl.fitting.shards.sample import count_scorable_rows, read_spaced_rows
 from sparkdl.nn import Ctx, Model
+from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.nn.transforms.running_statistics import iter_running_statistics
+from sparkdl.train import FitSpec
 
 MAX_ROWS = 1024
 BATCH_SIZE = 32
@@ -26,11 +28,24 @@ SETTLED_STEPS = 200
 SETTLED_RATE = 0.02  # of the peak rate
 
 
-def settle_statistics(model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
-    """Re-estimate BatchNorm's running statistics if they lag behind the weights. Otherwise return `model` itself."""
-    if loop.freeze or _has_settled(model, loop) or not _find_momentums(model.model):
+def settle_statistics(model: TrainedModel, fit_spec: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
+    """Re-estimate BatchNorm's running statistics unless the last updates were small. Then return `model` itself."""
+    record = model.saved_record
+    has_settled = record.get("step", 0) >= SETTLED_STEPS and record["lr"] <= SETTLED_RATE * fit_spec.optimizer.lr
+    return model if has_settled else remeasure_statistics(model, shards, backend)
+
+
+def may_measure_statistics(model: TrainedModel, fit_spec: FitSpec) -> bool:
+    """Return whether the statistics may change: not if they may be frozen, or the user expects those of the loop."""
+    is_imported = any(layer.is_imported for layer, _ in iter_layers(model.model.net, model.model.in_shape))
+    return not is_imported and fit_spec.training.recipe is not False and not fit_spec.model.layout.constants
+
+
+def remeasure_statistics(model: TrainedModel, shards: Shards, backend: Backend) -> TrainedModel:
+    """Re-estimate BatchNorm's running statistics on training rows. Return `model` itself if it has none."""
+    if not _find_momentums(model.model):
         return model
-    x, y, _ = read_spaced_rows(loop.shards, loop.backend, min(MAX_ROWS, count_scorable_rows(model)))
+    x, y, _ = read_spaced_rows(shards, backend, min(MAX_ROWS, count_scorable_rows(model)))
     params = measure_statistics(model.model, model.params, x, y, partial(encode_out_of_fold, model.data))
     return replace(model, params=params)
 
@@ -41,11 +56,6 @@ def _find_momentums(model: Model) -> dict[str, float]:
     momentums = dict(updates)
     # A layer that runs twice in a pass has no single set of statistics.
     return momentums if len(updates) == len(momentums.keys() & model.layout.shapes().keys()) else {}
-
-
-def _has_settled(model: TrainedModel, loop: FinishedLoop) -> bool:
-    record = model.saved_record
-    return record.get("step", 0) >= SETTLED_STEPS and bool(record["lr"] <= SETTLED_RATE * loop.fit_spec.optimizer.lr)
 
 
 def measure_statistics(

@@ -38,6 +38,7 @@ from sparkdl.fitting.recipes.inputs import choose_input_recipe
 from sparkdl.fitting.run._collapse import check_loss_cannot_collapse
 from sparkdl.fitting.run.finishing import FinishedLoop, Finisher, awaits_refit
 from sparkdl.fitting.run.growth import FitGrowth
+from sparkdl.fitting.run.parents import find_parent
 from sparkdl.fitting.shards.dataset import Dataset
 from sparkdl.fitting.shards.weights import add_divisor
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
@@ -266,6 +267,7 @@ def finish(
         dataset.start.checkpoint is not None,
         plan.is_assessed,
         is_model_divided(fit_spec, plan.strategy),
+        find_parent(dataset.start.weights),
     )
     finisher = Finisher() if awaits_refit(fit_spec.info) else plan.finisher  # further networks train on all rows
     outcome.keep(finisher.finish(model, loop))

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
+from sparkdl.fitting.run.batch_norm import may_measure_statistics, remeasure_statistics
+from sparkdl.fitting.run.parents import Parent, declare_seen, isolate_first_network
 from sparkdl.fitting.run.quantiles import calibrate_quantiles
 from sparkdl.fitting.run.verdict import add_verdict
+from sparkdl.nn.bags import count_bags
 from sparkdl.train import FitSpec
 from sparkdl.train.callbacks.base import Callback, EarlyStopping
 from sparkdl.train.checkpoint.writer import CheckpointManager
@@ -32,6 +37,7 @@ class FinishedLoop(NamedTuple):
         is_resumed: Whether the loop has started from a checkpoint.
         is_assessed: Whether the model still needs a calibration and a verdict. An earlier stage may have provided both.
         is_divided: Whether the weights were sharded, so that no worker held the whole model.
+        parent: The fine-tuned model, if it has trained on its own validation rows.
     """
 
     planned: FitSpec
@@ -46,6 +52,7 @@ class FinishedLoop(NamedTuple):
     is_resumed: bool
     is_assessed: bool = True
     is_divided: bool = False
+    parent: Parent | None = None
 
 
 class Finisher:
@@ -103,9 +110,15 @@ def has_converged(reason: str | None, callbacks: Sequence[Callback]) -> bool:
 def assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bool = False) -> TrainedModel:
     """Calibrate a model, and compare the model with a baseline. See `add_verdict` for `is_changed`."""
     if not loop.is_assessed:
-        return model
+        is_open = may_measure_statistics(model, loop.fit_spec) and not is_changed
+        return remeasure_statistics(model, loop.shards, loop.backend) if is_open else model
     model = calibrate_quantiles(model, loop.fit_spec, loop.shards, loop.backend)
     loop.keep(model)
-    return add_verdict(
-        model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend, is_changed=is_changed, divided=loop.is_divided
+    compare = partial(
+        add_verdict, fit_spec=loop.fit_spec, callbacks=loop.callbacks, shards=loop.shards, backend=loop.backend
     )
+    if loop.parent is None or not loop.parent.may_have_seen(model.data):
+        return compare(model, is_changed=is_changed, divided=loop.is_divided)
+    verdict = compare(isolate_first_network(model), is_changed=True).verdict
+    model = replace(model, verdict=verdict and replace(verdict, bags=count_bags(model.model.layout.shapes())))
+    return model if loop.parent.has_unseen_split(model.data) else declare_seen(model)

@@ -42,7 +42,7 @@ def refit_on_all_rows(request: FitRequest, plan: FitPlan, outcome: Outcome) -> N
         share = (first.saved_epoch or plan.fit_spec.training.epochs) / plan.fit_spec.training.epochs
         final = train(_shorten(plan_training(request, dataset), plan, share), dataset, stage)
     if hasattr(stage, "model") and stage.model.stop_reason != INTERRUPTED:
-        outcome.keep(_combine(first, final))
+        outcome.keep(combine_stages(first, final))
 
 
 def _announce(callbacks: Sequence[Callback], first: TrainedModel) -> None:
@@ -82,7 +82,7 @@ def _shorten(plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
     return replace(plan, fit_spec=fit_spec, synchronous=synchronous, callbacks=(), departures=(), is_assessed=False)
 
 
-def _combine(first: TrainedModel, final: TrainedModel) -> TrainedModel:
+def combine_stages(first: TrainedModel, final: TrainedModel) -> TrainedModel:
     """Return the weights and the encodings of `final` with all that the validation of `first` has found."""
     model = replace(final.model, loss=first.model.loss) if first.bound_task.calibrates else final.model
     verdict = first.verdict and replace(first.verdict, is_refitted=True)

@@ -15,11 +15,11 @@ from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import DataInfo
 from sparkdl.fitting.arguments.loss_groups import list_group_warnings
 from sparkdl.fitting.run._leaks import find_leaks, list_leak_candidates
 from sparkdl.fitting.run._predicted_labels import CHANCE_SCORE, check_predicted_labels
 from sparkdl.fitting.run.baseline import choose_scoring_stride, predict_constant, score_baseline
+from sparkdl.fitting.run.batch_norm import may_measure_statistics, remeasure_statistics
 from sparkdl.fitting.run.quantiles import _evaluate_on_split
 from sparkdl.fitting.shards.sample import Rows, collect_samples, count_scored_rows
 from sparkdl.nn.transforms.running_statistics import iter_running_statistics
@@ -41,6 +41,7 @@ SCORES = ("accuracy", "auc")
 MAX_NAMED_LEAKS = 5
 MIN_COMPUTED_ROWS = 6  # the fewest with which a sign test reaches 95 %
 STALE_LOSS_SHARE = 0.25  # of the baseline's loss
+SETTLED_GAIN = 0.05  # of the same; a smaller gain points to overfitting instead of stale statistics
 
 
 def add_verdict(
@@ -56,6 +57,7 @@ def add_verdict(
 ) -> TrainedModel:
     """Compare the model with a baseline, log any warnings, and return the model with the result as its `verdict`.
 
+    BatchNorm's statistics are measured again if they turn out to spoil the predictions.
     If the fit was interrupted or the comparison fails, return the model unchanged. `is_changed` is true if the
     parameters have changed since the last validation. `divided` is true if one worker may be unable to hold all
     parameters. `compute` replaces the default comparison with one that has several observations per row, such as the
@@ -71,6 +73,11 @@ def add_verdict(
     try:
         with np.errstate(all="ignore"):
             verdict = compute() if compute else _compute_verdict(trained, fit_spec, recorded, shards, backend, divided)
+            if not compute and may_measure_statistics(trained, fit_spec) and _has_stale_statistics(trained, verdict):
+                settled = remeasure_statistics(trained, shards, backend)
+                other = _compute_verdict(settled, fit_spec, {}, shards, backend, divided)
+                if other.metrics["loss"] < verdict.metrics["loss"] - SETTLED_GAIN * _get_baseline_loss(verdict):
+                    trained, verdict = settled, other
     except Exception as e:
         request.abort_if_cancelled(e)
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
@@ -141,20 +148,28 @@ def _compute_verdict(
     if baseline:
         prediction = predict_constant(fit_spec.model, info, train.labels.y, train.labels.w)
         verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))
-    warnings = *_list_warnings(verdict, info.spec.label_name), *_check_batch_statistics(trained, verdict)
+    warnings = *_list_warnings(verdict, info.spec.label_name), *_check_batch_statistics(trained, verdict, fit_spec)
     return check_predicted_labels(replace(verdict, warnings=warnings), trained, shards, backend)
 
 
-def _check_batch_statistics(trained: TrainedModel, verdict: Verdict) -> Iterator[str]:
-    """Yield a warning if the training rows score far worse than they did with the statistics of each minibatch."""
-    if verdict.split != "train" or not any(iter_running_statistics(trained.model.net, trained.model.in_shape)):
-        return
+def _has_stale_statistics(trained: TrainedModel, verdict: Verdict) -> bool:
+    """Return whether the model scores far worse than it did in training, with the statistics of each minibatch."""
     running = trained.saved_record.get("loss", math.inf)
-    if verdict.metrics["loss"] > running + STALE_LOSS_SHARE * verdict.baseline.get("loss", math.inf):
+    is_worse = verdict.metrics.get("loss", -math.inf) > running + STALE_LOSS_SHARE * _get_baseline_loss(verdict)
+    return is_worse and any(iter_running_statistics(trained.model.net, trained.model.in_shape))
+
+
+def _get_baseline_loss(verdict: Verdict) -> float:
+    return abs(verdict.baseline.get("loss", math.inf))
+
+
+def _check_batch_statistics(trained: TrainedModel, verdict: Verdict, fit_spec: FitSpec) -> Iterator[str]:
+    """Yield a warning if the user's settings keep statistics that do not fit the weights."""
+    is_kept = verdict.split == "train" and not may_measure_statistics(trained, fit_spec)
+    if is_kept and _has_stale_statistics(trained, verdict):
         yield (
-            f"the training loss is {verdict.metrics['loss']:.4g}, but was {running:.4g} in the last epoch, so "
-            "BatchNorm's running statistics may not fit the final weights. Let the learning rate decay, or set "
-            "training.recipe = true"
+            f"the training loss is {verdict.metrics['loss']:.4g}, but was {trained.saved_record['loss']:.4g} in the "
+            "last epoch, so BatchNorm's running statistics may not fit the final weights. Let the learning rate decay"
         )
 
 
@@ -214,17 +229,6 @@ def _list_warnings(verdict: Verdict, label: str) -> Iterator[str]:
             "it is derived from the label or unknown at prediction time, remove it from data.features, or pass it to "
             "--exclude or fit(exclude=...)"
         )
-
-
-def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -> TrainedModel:
-    """Warn, also in the verdict, if a model that was bagged on `bagged_data` has seen this fit's validation rows."""
-    if not trained.data.valid_rows or bagged_data.checksum != trained.data.checksum:
-        return trained
-    warning = (
-        "the validation metrics are too optimistic, because the bagged model that this one derives from has trained on "
-        "the validation rows. Pass new rows as valid, or set data.valid_fraction in both fits"
-    )
-    return add_warnings(trained, (warning,))
 
 
 def add_warnings(trained: TrainedModel, warnings: Sequence[str]) -> TrainedModel:

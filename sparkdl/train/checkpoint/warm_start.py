@@ -70,6 +70,7 @@ class SavedWeights(NamedTuple):
     net: dict[str, Any] | None = None
     encoders: dict[str, Array] | None = None
     scaling: dict[str, Any] | None = None
+    verdict: Mapping[str, Any] | None = None
 
     def copy_into_params(self, layout: Layout, params: Array, vocabulary_growth: VocabularyGrowth = NO_GROWTH) -> None:
         """Copy the saved weights into the model's flat parameter vector `params`, in place.
@@ -111,18 +112,20 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         data = None
         net = None
         encoders = None
+        verdict = None
         if not standalone and files.exists(posixpath.join(folder, MODEL)):
             record = read_checksummed_json(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             verify_checksum(raw, record["weights"])
             data = upgrade("model", record)["data"]
             net = record["net"]
+            verdict = record.get("verdict")
             encoders = read_pretrained_encoders(files, folder, record)
         tensors = read_state_dict(raw) if name.endswith(TORCH_SUFFIXES) else from_safetensors(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
         scaling = None if name.endswith(TORCH_SUFFIXES) else json.loads(read_metadata(raw).get(SCALING, "null"))
-        return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders, scaling)
+        return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders, scaling, verdict)
     except FileNotFoundError as e:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
     except (OSError, KeyError, TypeError, ValueError, MemoryError) as e:

@@ -19,7 +19,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.run import refit
 from sparkdl.train import TimeBudget
 from sparkdl.train.interrupt import INTERRUPTED
-from sparkdl.tuning import search
+from sparkdl.tuning import fit_ensemble, search
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -69,7 +69,7 @@ def test_the_verdict_estimates_the_loss_on_later_rows_and_names_the_setting(mode
     assert verdict.later_metrics["mse"] > 1.5 * verdict.metrics["mse"]
     assert verdict.later_metrics["mse"] < verdict.later_baseline["mse"]
     assert "data.valid_time = 'date'" in verdict.warnings[-1]
-    assert "latest rows by 'date'" in str(verdict)
+    assert "latest rows by 'date'" in str(verdict).splitlines()[0]
     days = [point[0] for point in verdict.later_curve]
     assert len(days) > 5
     assert 0 < days[0] < days[-1] < 17
@@ -302,6 +302,14 @@ def test_a_search_compares_on_the_latest_rows_and_trains_its_winner_on_all():
     result = search(ROWS, ONE, BY_TIME, {"optimizer.lr": [0.01, 0.02]}, training={"epochs": 1})
     assert result.model.verdict.is_refitted
     assert (result.model.verdict.rows, result.model.data.train_rows) == (300, len(ROWS))
+
+
+@pytest.mark.long
+def test_the_members_of_an_ensemble_train_on_the_latest_rows():
+    rows = ROWS.assign(y=ROWS.x + 5 * (ROWS.date > "2024-03-27"))
+    model = fit_ensemble(rows, ONE, BY_TIME, members=2, training={"epochs": 4})
+    assert (model.verdict.is_refitted, model.data.train_rows) == (True, len(rows))
+    assert model.evaluate(rows[-200:])["mse"] < 0.2 * model.verdict.metrics["mse"]
 
 
 @pytest.mark.parametrize(

@@ -246,14 +246,21 @@ def test_a_search_starts_from_bagged_weights(bagged, tmp_path):
     assert count(search(ROWS, "tabular", SPEC, space, **options).model) == 3
 
 
-def test_deriving_a_model_from_the_same_rows_warns_of_optimistic_metrics(bagged, tmp_path):
-    def warns(model):
-        return any("too optimistic" in warning for warning in model.verdict.warnings)
-
+def test_a_derived_model_is_scored_by_the_network_that_has_not_seen_the_validation_rows(bagged, tmp_path):
     bagged.save(tmp_path / "model")
-    for rows in (ROWS, make_rows(seed=1)):
-        assert warns(fit(rows, "tabular", weights=tmp_path / "model")) == (rows is ROWS)
-        assert warns(distill(bagged, rows, "mlp", training=SHORT, workers=1).model) == (rows is ROWS)
+    expected = pytest.approx(bagged.verdict.metrics["log_loss"], rel=1e-3)
+    model = tmp_path / "model"
+    for _ in range(2):
+        model = fit(net="tabular", weights=model, optimizer={"lr": 1e-9})
+        assert (model.verdict.split, model.verdict.bags, model.verdict.metrics["log_loss"]) == ("valid", 3, expected)
+    result = distill(bagged, ROWS, "mlp", training=SHORT, metrics=["log_loss"], workers=1)
+    assert (result.model.verdict.split, result.teacher["log_loss"]) == ("train", expected)
+
+
+def test_rows_that_all_networks_may_have_seen_give_training_scores(bagged):
+    larger = sparkdl.DataSpec(SPEC.features, "y", valid_fraction=0.5)
+    assert fit(net="tabular", spec=larger, weights=bagged).verdict.split == "train"
+    assert fit(net="tabular", weights=bagged, valid=make_rows(seed=1)).verdict.split == "valid"
 
 
 def test_a_subclass_of_early_stopping_applies_to_every_network():

@@ -200,7 +200,7 @@ def test_only_clear_overfitting_is_undone(loss, accuracy, epoch):
     assert run.params[0] == epoch
 
 
-@pytest.mark.parametrize("recipe", [None, True])
+@pytest.mark.parametrize("recipe", [None, True, False])
 @pytest.mark.quick_sample
 def test_the_verdict_measures_the_returned_model_and_its_batch_statistics(recipe):
     net = [nn.BatchNorm(momentum=0.999), nn.Dense(2)]
@@ -208,8 +208,8 @@ def test_the_verdict_measures_the_returned_model_and_its_batch_statistics(recipe
     assert model.history[-1]["accuracy"] > 0.9
     assert model.verdict.metrics == pytest.approx({k: model.evaluate(PEOPLE)[k] for k in ("loss", "accuracy")}, 1e-4)
     assert f"train_accuracy {model.verdict.metrics['accuracy']:.4g}" in repr(model)
-    assert any("running statistics" in warning for warning in model.verdict.warnings) == (not recipe)
-    if recipe:
+    assert any("running statistics" in warning for warning in model.verdict.warnings) == (recipe is False)
+    if recipe is not False:
         values = model.model.layout.view_by_name(model.params)
         np.testing.assert_allclose(values["batch_norm_0/mean"], [40, 60_000], rtol=0.05)
         np.testing.assert_allclose(values["batch_norm_0/var"] ** 0.5, [12, 20_000], rtol=0.1)

@@ -105,6 +105,12 @@ def test_a_student_learns_from_rows_without_labels(teacher, has_column):
     assert result.student["accuracy"] > result.teacher["accuracy"] - 0.05
 
 
+def test_a_teacher_is_not_scored_on_its_own_labels(teacher):
+    result = tuning.distill(teacher, CLASSES.make_rows(300, 1).drop_columns("y"), "mlp", workers=1, **BRIEFLY)
+    assert (result.teacher, result.model.verdict.split) == ({}, "train")
+    assert "depends on the teacher" in repr(result)
+
+
 def test_a_student_of_several_targets_learns_from_a_file_without_labels(tmp_path):
     rows = CLASSES.make_rows(300, 0).to_pandas().assign(a=lambda d: 2 * d.x, b=lambda d: 50 - d.z)
     rows.to_csv(tmp_path / "labelled.csv", sep=";", decimal=",", index=False)

@@ -1,0 +1,67 @@
+"""Validation of a model whose parent or teacher may have trained on the validation rows.
+
+A random split follows from the contents of the rows, so a later fit holds out the same rows again. Of a bagged model,
+the first network has not trained on them, and the others have.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from sparkdl.api.model import TrainedModel, parse_data_info
+from sparkdl.data import DataInfo
+from sparkdl.data.info import get_statistics
+from sparkdl.nn.bags import BAG_PREFIX, name_bag_parameter
+from sparkdl.train.checkpoint.warm_start import SavedWeights
+
+log = logging.getLogger(__name__)
+
+
+class Parent(NamedTuple):
+    """The fields of the verdict and the training data of the model that a fit fine-tunes or imitates."""
+
+    verdict: Mapping[str, Any]
+    data: DataInfo
+
+    def may_have_seen(self, info: DataInfo) -> bool:
+        """Return whether the parent has trained on all its rows, and the fit validates on a random share of its own."""
+        has_random_split = info.valid_rows > 0 and info.spec.random_valid_fraction > 0
+        return has_random_split and _has_used_all_rows(self.verdict)
+
+    def has_unseen_split(self, info: DataInfo) -> bool:
+        """Return whether the validation rows of a fit are new to the parent's first network and to its inputs."""
+        old, new = self.data.spec, info.spec
+        is_same = (old.features, old.key, old.weight) == (new.features, new.key, new.weight)
+        has_first = self.verdict["split"] == "valid" and not self.verdict.get("is_selected")
+        is_held_out = is_same and new.valid_fraction <= old.random_valid_fraction
+        return has_first and is_held_out and get_statistics(self.data) is None
+
+
+def find_parent(weights: SavedWeights | None) -> Parent | None:
+    """Return the parent that a fit starts from, or None unless it has trained on its own validation rows."""
+    if weights is None or not weights.verdict or not _has_used_all_rows(weights.verdict):
+        return None
+    return Parent(weights.verdict, parse_data_info(weights.data, weights.path))
+
+
+def _has_used_all_rows(verdict: Mapping[str, Any]) -> bool:
+    return bool(verdict.get("bags", 1) > 1 or verdict.get("is_refitted"))
+
+
+def isolate_first_network(model: TrainedModel) -> TrainedModel:
+    """Return a model that predicts like the first network of a bagged one."""
+    params = model.params.copy()
+    views = model.model.layout.view_by_name(params)
+    for name, values in views.items():
+        if BAG_PREFIX.match(name):
+            values[...] = views[BAG_PREFIX.sub(name_bag_parameter(0, ""), name)]
+    return replace(model, params=params)
+
+
+def declare_seen(model: TrainedModel) -> TrainedModel:
+    """Return the model with its validation scores declared as training scores."""
+    log.info("the scores count as training scores, because they derive from an earlier model. Pass new rows as valid")
+    return replace(model, verdict=model.verdict and replace(model.verdict, split="train"))
