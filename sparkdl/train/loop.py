@@ -170,7 +170,16 @@ class TrainingLoop:
 
         Args:
             record: The epoch's metrics by name.
+
+        Raises:
+            TrainingError: If a loss that compares rows has found nothing to compare in the first epoch.
         """
+        if self.task.model.loss.compared_rows and not self.run.history and record.get("loss") == 0:
+            raise TrainingError(
+                "The training loss is 0, so the model learns nothing. A query needs negatives: a hard negative, or "
+                "other rows in its group with another query and another positive. Add such rows, or compare all rows "
+                "of a minibatch with loss=nn.InBatchContrastive(group_size=None)."
+            )
         self.run.history.append(record)
         if self.growth is not None:
             self.growth.record_epoch()
