@@ -102,10 +102,18 @@ def test_a_numeric_label_with_a_word_takes_the_format_of_the_other_columns(sessi
 
 
 @pytest.mark.long
-def test_dots_that_look_like_thousands_separators_give_a_warning_on_spark(spark, tmp_path, caplog):
+def test_dots_that_look_like_thousands_separators_are_refused_on_spark(spark, tmp_path):
     (tmp_path / "a.csv").write_text("n,price\n1,900\n2,1.490\n")
-    read_files(spark, tmp_path)
-    assert "separate thousands" in caplog.text
+    with pytest.raises(DataError, match="option decimal"):
+        read_files(spark, tmp_path)
+
+
+@pytest.mark.long
+def test_units_and_totals_are_skipped_in_a_file_of_several_splits(spark, tmp_path):
+    (tmp_path / "a.csv").write_text("id,weight\n,kg\n" + "1,2\n" * 500 + "Total,1000\n")
+    session = spark.newSession()
+    session.conf.set("spark.sql.files.maxPartitionBytes", 800)
+    assert list(map(tuple, read_files(session, tmp_path).collect())) == [(1, 2)] * 500
 
 
 @pytest.mark.long

@@ -6,7 +6,8 @@ import csv
 import io
 import re
 import string
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time
 from typing import Any, NamedTuple
 from xml.etree.ElementTree import ParseError
@@ -14,7 +15,9 @@ from xml.etree.ElementTree import ParseError
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io._workbook_xml import find_uncalculated_formulas, has_opendocument_merges
+from sparkdl.data.io._workbook_xml import CellRange, find_opendocument_merges, find_uncalculated_formulas
+from sparkdl.data.io.csv import HEAD_ROWS
+from sparkdl.data.io.options import OPTION_HELP
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.errors import ConfigError, DataError, require_package
 
@@ -23,8 +26,8 @@ log = get_reader_logger(__name__)
 MAX_EXACT_INTEGER = 2**53
 # The point in 1.234 could be taken for a thousands separator, unlike that in 1.2340.
 THREE_DECIMALS = r"-?[1-9]\d{0,2}\.\d{3}"
-
-CellRange = tuple[tuple[int, int], tuple[int, int]]  # the row and column of its first and last cell
+MIN_SHARED_NAMES = 0.6  # share of a sheet's header from which another sheet may continue it
+MAX_UNCALCULATED = 0.2  # share of a column's cells that may count as missing
 
 
 class CellTypes(NamedTuple):
@@ -33,10 +36,12 @@ class CellTypes(NamedTuple):
     Attributes:
         text: Positions of the columns that have only text cells.
         padded: Positions of the columns in which the last zero of each value such as 1.2340 was appended.
+        uncalculated: Positions of the columns in which many formulas have no result.
     """
 
     text: frozenset[int] = frozenset()
     padded: frozenset[int] = frozenset()
+    uncalculated: frozenset[int] = frozenset()
 
     def remove_padding(self, position: int, values: pa.Array) -> pa.Array:
         """Return the values of a column as the sheet has them."""
@@ -60,30 +65,46 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
                 return b"", CellTypes()
             sheet = filled[0]
             if len(filled) > 1:
-                log.warning("%s has the sheets %s. Only the first is read; the option sheet selects one", name, filled)
+                heads = {title: workbook.get_sheet_by_name(title).to_python(nrows=HEAD_ROWS) for title in filled}
+                _require_distinct_sheets(heads, name)
+                log.warning("%s has other tables or notes in %s. Only the sheet %r is read", name, filled[1:], sheet)
         elif sheet not in workbook.sheet_names:
             raise ConfigError(f"The option sheet must be one of {workbook.sheet_names} for {name}; got {sheet!r}.")
         cells = workbook.get_sheet_by_name(sheet)
         rows = cells.to_python(skip_empty_area=False)
         formulas = find_uncalculated_formulas(content, sheet)
+        merges = cells.merged_cell_ranges or list(find_opendocument_merges(content, sheet))
     except (calamine.CalamineError, ParseError) as error:
         raise DataError(
             f"{name} cannot be read as an Excel workbook ({error}). Remove any password, or export the sheet as CSV."
         ) from error
-    _clear_formulas(rows, formulas, name)
-    _fill_merged_cells(rows, cells.merged_cell_ranges or (), name)
-    if has_opendocument_merges(content):
-        log.warning("%s has merged cells, whose values are read only in their first rows. Save it as .xlsx", name)
+    uncalculated = _clear_formulas(rows, formulas, name)
+    _fill_merged_cells(rows, merges)
     text = io.StringIO()
     columns = list(zip(*rows, strict=True))
     csv.writer(text, quoting=csv.QUOTE_ALL).writerows(zip(*map(_format_column, columns), strict=True))
-    return text.getvalue().encode(), _find_cell_types(columns)
+    return text.getvalue().encode(), _find_cell_types(columns)._replace(uncalculated=uncalculated)
 
 
-def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str) -> None:
-    """Empty the cells of formulas that were never calculated, in place."""
+def _require_distinct_sheets(heads: Mapping[str, list[list[Any]]], name: str) -> None:
+    """Raise DataError if the first rows of another sheet have the header of the first sheet."""
+    first, *others = heads
+    filled = {title: [{str(c).strip().lower() for c in row} - {""} for row in rows] for title, rows in heads.items()}
+    fullest = max(map(len, filled[first]))
+    header = next((row for row in filled[first] if 2 * len(row) > fullest), set())
+    for title in others:
+        if any(len(header & row) > MIN_SHARED_NAMES * len(header) for row in filled[title]):
+            raise DataError(
+                f"The sheets {first!r} and {title!r} of {name} have the same columns. Set the option sheet to one of "
+                f'them, as in DataFiles(path, options={{"sheet": "{first}"}}), or combine them. {OPTION_HELP}'
+            )
+
+
+def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str) -> frozenset[int]:
+    """Empty the cells of formulas that were never calculated, in place. Return the columns that have many."""
     if not references:
-        return
+        return frozenset()
+    counts = Counter[int]()
     log.warning(
         "%s has %d formula(s) that were never calculated, the first in %s. They are read as missing values. "
         "Recalculate and save the workbook in a spreadsheet program",
@@ -97,10 +118,12 @@ def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str)
             columns = slice(_locate_column(left), _locate_column(right) + 1)
             for row in rows[int(top) - 1 : int(bottom)]:
                 row[columns] = [""] * len(row[columns])
+                counts.update(range(columns.start, columns.stop))
+    return frozenset(position for position, count in counts.items() if count > max(1, MAX_UNCALCULATED * len(rows)))
 
 
-def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange], name: str) -> None:
-    """Copy the value of each merged range to its further rows, in place. Only its first column gets the value.
+def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange]) -> None:
+    """Copy the value of each merged range to its further rows and named columns, in place.
 
     A name that spans a header of several rows is not copied, because it would be read as a value of its column.
     """
@@ -109,35 +132,43 @@ def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange], name:
     counts = [len(row) - row.count("") for row in rows]
     ranges = [((r, c), end) for (r, c), end in ranges if r < len(rows) and c < len(rows[r]) and rows[r][c] != ""]
     # A title or a note is alone in its row.
-    wide = sorted((top, left) for (top, left), (_, right) in ranges if right > left and counts[top] > 1)
-    if wide:
-        log.warning(
-            "%s has cells that are merged across columns, the first at %s. Only the first column gets the value. If "
-            "the header has several rows, give each column its own name in the last one",
-            name,
-            f"{_name_column(wide[0][1])}{wide[0][0] + 1}",
-        )
     widths = counts.copy()
     for (top, left), (_, right) in ranges:
         widths[top] += right - left if counts[top] > 1 else 0
     fullest = max(counts, default=0)
     header = next((i for i, width in enumerate(widths) if 2 * width > fullest and width > 1), None)
-    has_groups = any(top == header for top, _ in wide)
+    groups = [slice(left, right + 1) for (top, left), (_, right) in ranges if top == header and right > left]
     for (top, left), (bottom, _) in ranges:
         # An empty row only makes the row above it taller.
         below = [row for i, row in enumerate(rows[top + 1 : bottom + 1], top + 1) if counts[i]]
         if top != header or not all(isinstance(cell, str) for row in (rows[top], *below) for cell in row):
             for row in below:
                 row[left] = rows[top][left]
-        elif below and has_groups:  # the last row of the header names the columns
+        elif below and groups:  # the last row of the header names the columns
             below[-1][left] = rows[top][left]
             rows[top][left] = ""
+    if header is None:
+        return
+    if groups and header + 2 < len(rows):
+        header += _join_header_rows(rows[header], rows[header + 1], rows[header + 2 :], groups)
+    for (top, left), (bottom, right) in ranges:
+        for row in rows[top : bottom + 1] if top > header and counts[top] > 1 else ():
+            for column in range(left + 1, min(right + 1, len(row))):
+                row[column] = row[left] if rows[header][column] != "" else ""
 
 
-def _name_column(position: int) -> str:
-    """Return the letters of a column, such as "A" for 0 and "AA" for 26."""
-    quotient, remainder = divmod(position, 26)
-    return (_name_column(quotient - 1) if quotient else "") + string.ascii_uppercase[remainder]
+def _join_header_rows(upper: list[Any], lower: list[Any], body: list[list[Any]], groups: Sequence[slice]) -> bool:
+    """Move all names to the `lower` row, in place, if it names the columns of the `groups`. Return whether it does."""
+    has_names = all(isinstance(cell, str) for cell in lower) and all("" not in lower[group] for group in groups)
+    has_numbers = any(not isinstance(cell, str) for row in body[:HEAD_ROWS] for cell in row)
+    if not (has_names and (has_numbers or "" in lower)):
+        return False
+    repeats = Counter(lower)
+    for group in groups:
+        lower[group] = [f"{upper[group.start]} {cell}" if repeats[cell] > 1 else cell for cell in lower[group]]
+    lower[:] = [cell or above for above, cell in zip(upper, lower, strict=True)]
+    upper[:] = [""] * len(upper)
+    return True
 
 
 def _locate_column(letters: str) -> int:

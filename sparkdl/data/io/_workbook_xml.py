@@ -6,6 +6,7 @@ import io
 import posixpath
 import re
 import zipfile
+from collections.abc import Iterator
 from xml.etree import ElementTree
 
 # A regular expression, because an XML parser would take longer than reading the sheet.
@@ -15,7 +16,10 @@ FORMULA_CELL = re.compile(
 )
 CELL_NAME = re.compile(rb'\br="([A-Z]+\d+)"')
 ARRAY_RANGE = re.compile(rb'<(?=[^<>]*\bt="array")[^<>]*\bref="([A-Z]+\d+:[A-Z]+\d+)"')
-ODS_MERGE = re.compile(rb'number-rows-spanned="(?!1")')
+ODS_MERGE = re.compile(rb'number-(rows|columns)-spanned="(?![01]")')
+ODS_TABLE = "{urn:oasis:names:tc:opendocument:xmlns:table:1.0}"
+
+CellRange = tuple[tuple[int, int], tuple[int, int]]  # the row and column of its first and last cell
 
 
 def find_uncalculated_formulas(content: bytes, sheet: str) -> list[str]:
@@ -45,9 +49,23 @@ def _lacks_result(cell: re.Match[bytes]) -> bool:
     return not cell["value"] and not re.search(rb'\bt="\w*[sS]tr', cell[0])  # a string result may be empty
 
 
-def has_opendocument_merges(content: bytes) -> bool:
-    """Return whether any sheet of an .ods file has a cell that spans several rows."""
-    return ODS_MERGE.search(_read_member(content, "content.xml") or b"") is not None
+def find_opendocument_merges(content: bytes, sheet: str) -> Iterator[CellRange]:
+    """Yield the merged ranges of a sheet of an .ods file. Other formats have none."""
+
+    def count(element: ElementTree.Element, name: str) -> int:
+        return max(1, int(element.get(f"{ODS_TABLE}number-{name}", 1)))
+
+    document = _read_member(content, "content.xml") or b""
+    tables = ElementTree.fromstring(document).iter(f"{ODS_TABLE}table") if ODS_MERGE.search(document) else ()
+    top = 0
+    for row in (r for t in tables if t.get(f"{ODS_TABLE}name") == sheet for r in t.iter(f"{ODS_TABLE}table-row")):
+        left = 0
+        for cell in row:
+            height, width = count(cell, "rows-spanned"), count(cell, "columns-spanned")
+            if height * width > 1:
+                yield (top, left), (top + height - 1, left + width - 1)
+            left += count(cell, "columns-repeated")
+        top += count(row, "rows-repeated")
 
 
 def _locate_sheet(content: bytes, workbook: ElementTree.Element, sheet: str) -> str:

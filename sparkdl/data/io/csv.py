@@ -24,9 +24,14 @@ from sparkdl.errors import DataError
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_ROWS = 50  # examined to find the separator and the header
-MIN_ROWS_BELOW_UNITS = 5  # fewer do not show that a column is numeric
+MIN_ROWS_BELOW_UNITS = 2  # fewer do not show that a column is numeric
 MIN_COMPLETE_LINES = 0.8  # share of the lines in quoted fields above which they count as rows
 HEAD_FIELDS = 5000  # format detection reads fewer rows of wide files
+MIN_SECOND_HEADER_NAMES = 3  # fewer words among numbers may be invalid values
+UNIT = re.compile(
+    r"(?i)[(\[].+[)\]]|[%°$€£].?|[^\W\d]{1,4}/\w{1,4}\S{0,3}|[kcmµnd]?(g|m|l|s|wh?|v|pa|hz|j|b)[23²³]?|h|min|deg\w*|"
+    r"years?|months?|days?|hours?|minutes|seconds|lbs?|ft|mph|rpm|ppm|psi|m?bar|kcal|pcs|percent|eur|usd|gbp|chf"
+)
 
 Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
 
@@ -40,7 +45,12 @@ class _LiteralQuoteError(DataError):
 
 
 def detect_separator_and_header(
-    head: bytes, layout: TextFileLayout, options: ReaderOptions, expected_names: Collection[str], state: TextParserState
+    head: bytes,
+    layout: TextFileLayout,
+    options: ReaderOptions,
+    expected_names: Collection[str],
+    state: TextParserState,
+    skips_units: bool,
 ) -> TextFileLayout:
     """Detect the separator, header row and column names from the first bytes of a CSV file.
 
@@ -70,11 +80,9 @@ def detect_separator_and_header(
     body = [row for row, _ in rows[index + 1 :]]
     if body and all(len(row) == len(fields) + 1 and not row[-1] for row in body):  # only data rows end in a separator
         fields = [*fields, ""]
-    if options.header and (units := _detect_units_row(body)):
-        state.warnings.add(
-            f"seems to have a row of units or a second header under its header ({', '.join(map(repr, units[:3]))}), "
-            "which is read as data. Remove that row."
-        )
+    if options.header and skips_units and _starts_with_units(body):
+        state.warnings.add("has a row of units or a second header under its header, which was skipped.")
+        end = rows[index + 1][1]
     names = _make_unique_column_names(fields if options.header else [""] * len(fields), expected_names, state.path)
     has_quoted_header = options.header and options.quote.encode() in head[:end]
     layout = replace(layout, may_be_unquoted=sep == "\t" and not has_quoted_header and not options.multiline)
@@ -132,18 +140,25 @@ def _find_header(rows: Sequence[Row], expected_names: set[str]) -> int:
     return index - 1 if index and is_data and len(rows[index - 1][0]) == width else index
 
 
-def _detect_units_row(data_rows: Sequence[list[str]]) -> list[str]:
-    """Detect a row of units, such as "kg", directly below a CSV header.
-
-    Return that row's words in the columns that are otherwise numeric. Return an empty list if the row looks like data.
-    """
+def _starts_with_units(data_rows: Sequence[list[str]]) -> bool:
+    """Return whether the first row has units, such as "kg", or further names in the columns that hold numbers."""
 
     def is_number(cell: str) -> bool:
         return re.match(NUMBER, cell.strip().replace(",", "")) is not None
 
     columns = zip(*data_rows, strict=False) if len(data_rows) > MIN_ROWS_BELOW_UNITS else ()
-    cells = [first.strip() for first, *rest in columns if any(rest) and all(map(is_number, filter(None, rest)))]
-    return [] if any(map(is_number, cells)) else [c for c in cells if c not in (*MISSING_MARKERS, *PLACEHOLDERS)]
+    words = set()
+    for first, *rest in columns:
+        if first.strip() in ("", *MISSING_MARKERS, *PLACEHOLDERS):
+            continue
+        if first in rest or re.match(r"\W*\d(?!/[a-z])", first):
+            return False
+        values = [cell for cell in rest if cell.strip() not in ("", *MISSING_MARKERS, *PLACEHOLDERS)]
+        if values and all(map(is_number, values)):
+            words.add(first.strip())
+    units = [word for word in words if UNIT.fullmatch(word)]
+    # A single letter may also be a size or a grade.
+    return len("".join(units)) > 1 or any(not unit.isalpha() for unit in units) or len(words) >= MIN_SECOND_HEADER_NAMES
 
 
 def _make_unique_column_names(
@@ -248,12 +263,17 @@ class CsvParser:
             return
         if self._layout.may_be_unquoted:
             raise _LiteralQuoteError(f"{self._state.path} has stray quotes.")
+        sep, quote = self._layout.sep.encode(), self._quote
+        # A writer that quotes neighboring fields does so on purpose, and only prose puts spaces after its commas.
+        is_prose = sep + b" " in text and sep + b" " + quote not in text and quote + sep + b" " not in text
+        if quote + sep + quote in text or is_prose:
+            return
         # Among two columns, two lines of ordinary text with a comma often look like rows.
         if len(self._layout.names) > 2 or count_lines(text) > 2 * len(records):
-            line = self._state.line + count_lines(records[0].string[: records[0].start()])
-            self._state.warnings.add(
-                f"has a quoted field from line {line} on whose lines look like rows, but are read as one value. If the "
-                'quotes are ordinary characters, set the option quote to "". Otherwise set multiLine to true.'
+            raise DataError(
+                f"{self._state.format_location(records[0].string, records[0].start())}: the lines of a quoted field "
+                'look like rows. If they are rows, set the option quote to "". If they are one value, set the option '
+                f"multiLine to true. {OPTION_HELP}"
             )
 
     def _has_complete_lines(self, text: bytes) -> bool:
@@ -316,6 +336,8 @@ class CsvParser:
             table = table.filter(reduce(pc.or_, (column.is_valid() for column in table.columns)))
         if marker := options.null_value:
             table = pa.table([pc.if_else(pc.equal(c, marker), None, c) for c in table.columns], schema=table.schema)
+        if layout.totals and [cell for column in table.columns for cell in column[-1:].to_pylist()] == [*layout.totals]:
+            table = table[:-1]
         return table
 
     def _drop_repeated_header_rows(self, table: pa.Table) -> pa.Table:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from sparkdl._base.limits import MAX_RECORD_BYTES
@@ -44,6 +44,7 @@ class TextFileLayout:
         header: The fields of the header, if they differ from `names`.
         has_byte_order_mark: Whether the file starts with the mark of UTF-8.
         has_crlf: Whether its first row ends as on Windows.
+        totals: The cells of its last row, if that holds totals and is skipped.
     """
 
     encoding: str | None = None
@@ -62,6 +63,7 @@ class TextFileLayout:
     header: tuple[str, ...] = ()
     has_byte_order_mark: bool = False
     has_crlf: bool = False
+    totals: Sequence[str | None] = ()
 
 
 @dataclass

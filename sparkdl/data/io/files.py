@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -71,6 +73,10 @@ IMAGE_BATCH_ROWS = 256  # paths, which grow when they are decoded
 BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images
 READ_BYTES = 64 << 10  # read buffer per column; without one, PyArrow loads whole row groups
 REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
+# Options of Spark's parsers that matter only if a file contains their value.
+MARKER_OPTIONS = ("nanvalue", "positiveinf", "negativeinf", "chartoescapequoteescaping")
+# Those that change no value of a file that the strict parser accepts.
+LENIENT_OPTIONS = re.compile(r"(?i)max\w+|allow\w+|samplingRatio|columnNameOfCorruptRecord|unescapedQuoteHandling")
 
 
 @dataclass(frozen=True)
@@ -251,7 +257,7 @@ def open_file_dataset(
         _tags=_tags,
         _unused=_unused,
     )
-    _check_readable_without_spark(reader, options)
+    _check_readable_without_spark(reader, options, files)
     name = redact(os.fspath(source))
     backups = {file.name for file in files if file.name != name and reader_options.is_backup_file(file.path)}
     reader_options.report_skipped_backups(name, backups, len(files))
@@ -482,7 +488,7 @@ def _read_documents(root: str, batches: Sequence[pa.RecordBatch], encoding: str 
         yield batch.set_column(0, batch.field(0), pa.array(texts, pa.string()))
 
 
-def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:
+def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object], files: list[DataFile]) -> None:
     """Raise ConfigError for a format or option that only Spark implements."""
     advice = "Pass a Spark DataFrame, or remove training.backend from the configuration."
     if reader.format not in ("parquet", "feather", *reader_options.TEXT_FORMATS):
@@ -506,7 +512,20 @@ def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, o
         if name in options:
             hint = format_suggestion(name, reader_options.OPTION_FIELDS, noun="options")
             raise ConfigError(f"The reader option {name!r} is unknown or requires Spark. {hint}")
-        log.warning("ignoring the model's reader option %r, which requires Spark", name)
+        value = str(reader.all_options[name])
+        marker = {"comment": f"\n{value}", **dict.fromkeys(MARKER_OPTIONS, value)}.get(name.lower())
+        if not LENIENT_OPTIONS.fullmatch(name) and (marker is None or any(_has_text(f, marker) for f in files)):
+            raise ConfigError(
+                f"The model's training files were read with the option {name}={value!r}, which requires Spark. Call "
+                "model.transform(read_files(spark, path, info=model.data)), or pass the rows as a pandas DataFrame."
+            )
+
+
+def _has_text(file: DataFile, text: str) -> bool:
+    """Return whether a file contains a text. Its start counts as a line break."""
+    with file.open_text() as split:
+        pairs = pairwise(chain([b"\n"], split.chunks))
+        return any(text.encode() in previous[-len(text.encode()) :] + chunk for previous, chunk in pairs)
 
 
 def _open_text_files(

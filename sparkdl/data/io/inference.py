@@ -130,6 +130,7 @@ class TypeInference:
         label: Name of the label column.
         missing: Missing-value markers in addition to the built-in ones.
         normalizes_label: Whether string labels are trimmed and normalized, as suits class names.
+        doubts_dots: Whether a column with `THOUSANDS_SIGNS` needs more evidence to be read with decimal points.
     """
 
     options: ReaderOptions
@@ -138,6 +139,7 @@ class TypeInference:
     label: str | None = None
     missing: tuple[str, ...] = ()
     normalizes_label: bool = True
+    doubts_dots: bool = True
 
     def find_candidate_types(self, name: str, column: pa.Array, quoted: bool) -> ColumnTypeCandidates:
         """Find the number, date and boolean formats that can parse every value in a batch of one column.
@@ -194,14 +196,15 @@ class TypeInference:
         profiles: Mapping[str, ColumnTypeCandidates],
         known_formats: Mapping[str, str],
         path: str,
-        semicolon_sep: bool,
+        sep: str,
+        is_sep_given: bool,
     ) -> dict[str, ColumnType]:
         """Choose each column's Arrow type and text format from the formats that parse all of its values.
 
         `profiles` holds each column's candidate formats. If they disagree, as for "01/02/2024", prefer the reader
         options, then the training files' formats (`known_formats`), then the formats of other columns. Raise DataError
-        if the column is still ambiguous. `semicolon_sep` is true if ";" was detected as the separator, which makes a
-        number such as "1.250" ambiguous.
+        if the column is still ambiguous. A separator `sep` that was detected as ";" makes a number such as "1.250"
+        ambiguous.
         """
         with_words = self._find_numeric_label_with_words(profiles)
         profiles = {**profiles, **with_words}
@@ -217,28 +220,18 @@ class TypeInference:
             if rival is not None and choice not in self._date_patterns:
                 seen = evidence.intersection(candidates)
                 supported = seen or (candidates.keys() - {PLAIN}) & set(known_formats.values())
+                has_signs = self.doubts_dots and profiles[name]._signs == THOUSANDS_SIGNS.keys()
+                # Another column's commas are weak evidence, because they may separate lists such as "1,2".
+                is_weak = choice == PLAIN and supported == {DECIMAL_COMMA} and sep != ";" and not has_signs
                 if known_formats.get(name) in candidates.keys() - {PLAIN}:
                     choice = known_formats[name]
-                elif len(supported) == 1:
-                    if choice == PLAIN and DECIMAL_COMMA in supported and not semicolon_sep:
-                        log.warning(  # the other column may hold lists such as "1,2"
-                            "%s: reading the dots in column %r as thousands separators, because another column has "
-                            'decimal commas. If they are decimal points, set the option decimal to ".".',
-                            path,
-                            name,
-                        )
+                elif len(supported) == 1 and not (is_weak and not known_formats):
                     (choice,) = supported
-                elif choice != PLAIN or semicolon_sep:
+                elif has_signs and known_formats.get(name) == PLAIN:  # the training files had integers
+                    choice = DECIMAL_COMMA
+                elif choice != PLAIN or is_weak or has_signs or (sep == ";" and not is_sep_given):
                     raise _build_ambiguous_format_error(
                         path, name, profiles[name].ambiguous[choice, rival], choice, rival
-                    )
-                elif profiles[name]._signs == THOUSANDS_SIGNS.keys():
-                    log.warning(
-                        "%s: reading the dots in column %r, as in %r, as decimal points. If they separate thousands, "
-                        'set the option decimal to ",".',
-                        path,
-                        name,
-                        profiles[name].ambiguous[choice, rival],
                     )
             if {choice, known_formats.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
                 log.warning(

@@ -65,19 +65,19 @@ class DataFiles:
     In text files, empty rows are skipped. However, in a file that has only feature columns, a row of bare separators is
     a sample. A file that is truncated inside its last field is not noticed. Integers beyond 64 bits and JSON strings
     stay text. Without a header, the columns are named `_c0`, `_c1` and so on. Excel's `sep=` line sets the separator.
-    Formulas that an .xlsx file stores without a result are null. The model does not store the option `sheet`.
+    The model does not store the option `sheet`.
 
     The format of an ambiguous value, such as 01/02/2024 or 1,234, is decided by these sources in order: the other
     values of the column, the options, the model's training files, and the other columns. If none decides, an error
-    names the option to set. Only the dot in 1.490 has a default: it is a decimal point unless the separator is ";". A
-    column in the format "yyyyMMdd" also needs the kind "time".
+    names the option to set. Only the dot in 1.490 has a default: it is a decimal point unless the separator is ";" or
+    the column also has values such as 900. A column in the format "yyyyMMdd" also needs the kind "time".
 
     Reading on Spark differs in these ways:
 
     - Spark cannot split a text file across tasks if the file is gzip-compressed, is UTF-16 or UTF-32, is a JSON array,
       has one word per line, or contains a quoted line break.
     - Nanosecond timestamps are truncated to microseconds.
-    - Parquet columns that Spark cannot read, such as float16, are skipped with a warning. Spark 3.5 cannot open a file
+    - Parquet columns that Spark cannot read, such as float16, must be unused. Spark 3.5 cannot open a file
       with a float16 column.
     - Spark reads the durations and periods in a Parquet file from pandas as plain integers. The commands check their
       unit against the model's unit, but `spark.read` and retraining from a lake do not.

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain, dropwhile, islice
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -22,6 +22,7 @@ from sparkdl.data.conventions.word_rows import find_sentence_column, group_words
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io._excel import CellTypes
 from sparkdl.data.io._signatures import build_format_error, is_binary, recognize_format
+from sparkdl.data.io._totals import split_off_totals
 from sparkdl.data.io.arrow import find_common_type, map_leaf_types
 from sparkdl.data.io.copies import ORIGINAL, CopyTarget, build_loss_error, find_spellings
 from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteError, detect_separator_and_header
@@ -112,6 +113,8 @@ class CsvJsonReader:
         inherited = known.options if known.detected.get("format", "csv") == file_format else {}
         self.format, self.columns, self.all_options = file_format, columns, merge_options(inherited, options)
         self._unused = _unused
+        self._cleans = spec is None or spec.reading.cleans_tables
+        self._skips_summaries = self._cleans and not (_copies and _copies.replaces_input)  # units and totals
         # These settings of the training files are only hints, so that a model still reads a standard file.
         own, self._hints = ReaderOptions.parse(options), ReaderOptions.parse(self.all_options)
         self.options = replace(
@@ -139,7 +142,9 @@ class CsvJsonReader:
         self.inference = TypeInference(self.options, roles)
         if spec is not None:
             label = spec.label_name or None
-            self.inference = TypeInference(self.options, roles, "unused", label, spec.missing, not answers)
+            self.inference = TypeInference(
+                self.options, roles, "unused", label, spec.missing, not answers, self._cleans
+            )
 
     def scan_column_types(self, split: FileSplit, layout: TextFileLayout | None) -> SchemaScanResult:
         """Validate part of a text file, and find the number, date and boolean formats that match each column.
@@ -160,7 +165,14 @@ class CsvJsonReader:
             return replace(result, rescan=True)
         try:
             batches = self.parse(blocks, result.layout, result.state, split.at_start)
+            totals: list[str | None] = []
+            has_sentences = result.layout.word_sep or result.layout.sentence_column
+            if self.format == "csv" and self._skips_summaries and split.at_end and not has_sentences:
+                batches = split_off_totals(batches, totals, split.at_start)
             self._find_candidate_column_types(batches, result, split.cells)
+            if totals and not (result.state.multiline and not complete):  # else the file is scanned again
+                result.layout = replace(result.layout, totals=totals)
+                result.state.warnings.add("ends with a totals row, which was skipped.")
         except DataError as error:
             result.error = str(error)
             if isinstance(error, _LiteralQuoteError) and complete:
@@ -189,7 +201,7 @@ class CsvJsonReader:
             finished += [result for result in results if result.state.path not in pending]
             if message := next((result.error for result in finished if result.error), None):
                 raise DataError(message)
-        finished.sort(key=lambda result: result.state.path)
+        finished.sort(key=lambda result: (result.state.path, bool(result.layout.totals)))
         _unify_column_names(finished)
         layouts = {result.state.path: result.layout for result in finished}
         profiles = self._merge_candidate_column_types(finished)
@@ -199,7 +211,7 @@ class CsvJsonReader:
         sep = next((layout.sep for layout in layouts.values() if layout.names), ",")
         # Another separator means another exporting program, so the training files say nothing about its numbers.
         known = {n: f for n, f in self._known_formats.items() if sep == self._known_sep or f not in NUMBER_FORMATS}
-        types = self.inference.choose_types(profiles, known, path, sep == ";" != self._hints.sep)
+        types = self.inference.choose_types(profiles, known, path, sep, sep == self._hints.sep)
         for name, column in types.items():
             arrow_type = map_leaf_types(column.arrow_type, self._normalize_scalar_type)
             if name in self._timestamps and pa.types.is_date(arrow_type):  # pandas omits times that are all midnight
@@ -351,7 +363,7 @@ class CsvJsonReader:
         request = self._tag_request
         if request is not None and (sentences := detect_sentences(head, layout, request, state)):
             return sentences
-        layout = detect_separator_and_header(head, layout, self.options, self._expected, state)
+        layout = detect_separator_and_header(head, layout, self.options, self._expected, state, self._skips_summaries)
         # In a file of nothing but features, an empty row is a sample whose values are all missing.
         layout = replace(layout, keep_empty_rows=self._features.issuperset(layout.names))
         if request is None or not request.is_tagger:
@@ -371,13 +383,20 @@ class CsvJsonReader:
         self, batches: Iterable[pa.RecordBatch], result: SchemaScanResult, cells: CellTypes
     ) -> None:
         """Record in `result` which number, date and boolean formats parse all values of each selected column."""
-        codes: dict[str, str] = {}
         for batch in batches:
             selected = self.select_columns(batch.schema.names)
             for position, (column, values) in enumerate(zip(batch.schema, batch.columns, strict=True)):
                 profile = result.profiles.setdefault(column.name, ColumnTypeCandidates())
                 is_undecided = profile.candidates != {} or column.name == self.inference.label
-                if column.name in selected and is_undecided:
+                role = self.inference.roles.get(column.name, self.inference.default_role)
+                if column.name in selected and role != "unused" and position in cells.uncalculated:
+                    raise DataError(
+                        f"{result.state.path}: column {column.name!r} has formulas that were never calculated. Save "
+                        f'the workbook in a spreadsheet program, or train with exclude=["{column.name}"].'
+                    )
+                if position in cells.text and role in ("any", "code") and self._has_codes(column.name, values):
+                    profile.merge(ColumnTypeCandidates({}, has_text=True))
+                elif column.name in selected and is_undecided:
                     quoted = self.format == "json" and column.metadata != MIXED
                     profile.merge(self.inference.find_candidate_types(column.name, values, quoted))
                 if self._copies is not None and profile.candidates != {} and pa.types.is_string(values.type):
@@ -387,23 +406,11 @@ class CsvJsonReader:
                 if self._copies is not None and self._copies.replaces_input:
                     numbers = iter_numbers(values, column.name)
                     result.state.long_numbers |= {path for path, each in numbers if has_long_integers(each)}
-                if position in cells.text and profile.candidates and (code := self._find_code(column.name, values)):
-                    codes.setdefault(column.name, code)
-            if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):
-                result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
-        result.state.warnings |= {
-            f"has text cells such as {code!r} in column {name!r}, which are read as numbers. If they are codes, list "
-            "the column in data.text."
-            for name, code in codes.items()
-            if result.profiles[name].candidates
-        }
 
-    def _find_code(self, name: str, texts: pa.Array) -> str | None:
-        """Return a value such as "007" or "12E3" that a number would lose, unless the column's type is given."""
-        if self.inference.roles.get(name, self.inference.default_role) not in ("any", "code"):
-            return None
-        codes = texts.filter(pc.match_substring_regex(texts, r"^(0\d+|\d+[eE]\d+)$"))
-        return codes[0].as_py() if len(codes) and name not in self._known_formats else None
+    def _has_codes(self, name: str, texts: pa.Array) -> bool:
+        """Return whether a number would lose a value such as "007" or "12E3", and the training files had no numbers."""
+        is_open = self._cleans and name not in self._known_formats
+        return is_open and bool(pc.match_substring_regex(texts, r"^(0\d+|\d+[eE]\d+)$").true_count)
 
     def _merge_candidate_column_types(self, results: Sequence[SchemaScanResult]) -> dict[str, ColumnTypeCandidates]:
         profiles = {name: ColumnTypeCandidates() for name in dict.fromkeys(n for r in results for n in r.layout.names)}
@@ -439,12 +446,6 @@ def _unify_column_names(results: Sequence[SchemaScanResult]) -> None:
         result.layout = replace(result.layout, names=tuple(map(spellings.__getitem__, result.layout.names)))
         for name in [name for name in result.profiles if spellings.get(name, name) != name]:
             merge_type_candidates(result.profiles, {spellings[name]: result.profiles.pop(name)})
-
-
-def _ends_with_totals_row(batch: pa.RecordBatch) -> bool:
-    columns = list(dropwhile(lambda column: column.null_count == len(column), batch.columns))  # an indented table
-    first = str(columns[0][-1].as_py()) if columns else ""
-    return bool(re.fullmatch(r"(?i)(grand )?totals?:?|sum", first)) and any(not c[-1].is_valid for c in columns)
 
 
 @dataclass(frozen=True)

@@ -84,23 +84,24 @@ def test_a_command_or_fit_logs_each_reader_warning_once(tmp_path, caplog):
     path = tmp_path / "a.xlsx"
     with pd.ExcelWriter(path) as writer:
         rows = pd.DataFrame({"x": np.arange(40), "y": ["a|b", "a", "b", "b|a"] * 10})
-        for name in ("sales", "returns"):
-            rows.to_excel(writer, sheet_name=name, index=False)
+        rows.to_excel(writer, sheet_name="sales", index=False)
+        pd.DataFrame({"note": ["draft"]}).to_excel(writer, sheet_name="notes", index=False)
     options = ("--output", tmp_path / "m", "--set", "training.epochs=1", "--set", "training.backend=threads")
     require_success("train", "--data", path, "--test", path, "--label", "y", *options)
-    assert caplog.text.count("Only the first is read") == 1
+    assert caplog.text.count("Only the sheet") == 1
     sparkdl.fit(path, "mlp", sparkdl.DataSpec(["x"], "y", task="multilabel"), training={"epochs": 1}, workers=1)
-    assert caplog.text.count("Only the first is read") == 2
+    assert caplog.text.count("Only the sheet") == 2
 
 
-def test_sheets_are_named_and_can_be_selected(tmp_path, caplog):
+def test_sheets_are_named_and_can_be_selected(tmp_path):
     path = tmp_path / "a.xlsx"
     with pd.ExcelWriter(path) as writer:
         pd.DataFrame().to_excel(writer, sheet_name="blank")
         FRAME.to_excel(writer, sheet_name="sales", index=False, startrow=2, startcol=1)
         FRAME[:1].to_excel(writer, sheet_name="returns", index=False)
-    assert read_rows(path) == ROWS
-    assert "['sales', 'returns']" in caplog.text
+    with pytest.raises(DataError, match=r"'sales' and 'returns'.*\"sheet\": \"sales\""):
+        read_rows(path)
+    assert read_rows(path, sheet="sales") == ROWS
     assert len(read_rows(path, sheet="returns")) == 1
     with pytest.raises(ConfigError, match=r"sheet.*'costs'"):
         read_rows(path, sheet="costs")
@@ -166,12 +167,6 @@ def test_quoted_tsv_keeps_its_line_breaks(tmp_path, caplog):
     assert not caplog.text
 
 
-def test_rows_inside_a_quoted_csv_field_are_reported(tmp_path, caplog):
-    (tmp_path / "a.csv").write_text('n,text,y\n0,z,0\n1,"a,0\n2,b,1\n3,c",0\n')
-    assert len(read_rows(tmp_path / "a.csv")) == 2
-    assert "from line 3" in caplog.text
-
-
 def test_a_member_with_a_leading_underscore_is_data(tmp_path):
     with zipfile.ZipFile(tmp_path / "years.zip", "w") as archive:
         for member in ("a.csv", "_2023.csv", "_SUCCESS"):
@@ -181,7 +176,7 @@ def test_a_member_with_a_leading_underscore_is_data(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("texts", "options", "warns"),
+    ("texts", "options", "is_refused"),
     [
         (["900", "1.490"], {}, True),
         (["900", "1.490"], {"decimal": "."}, False),
@@ -189,7 +184,11 @@ def test_a_member_with_a_leading_underscore_is_data(tmp_path):
         (["900.000", "1.490"], {}, False),
     ],
 )
-def test_dots_that_look_like_thousands_separators_give_a_warning(tmp_path, texts, options, warns, caplog):
+def test_dots_that_look_like_thousands_separators_need_the_option(tmp_path, texts, options, is_refused):
     pd.DataFrame({"n": [1, 2], "price": texts}).to_csv(tmp_path / "a.csv", index=False)
-    assert [row["price"] for row in read_rows(tmp_path / "a.csv", **options)] == [*map(float, texts)]
-    assert ("separate thousands" in caplog.text) == warns
+    if is_refused:
+        with pytest.raises(DataError, match="option decimal"):
+            read_rows(tmp_path / "a.csv")
+        assert [row["price"] for row in read_rows(tmp_path / "a.csv", decimal=",")] == [900, 1490]
+    else:
+        assert [row["price"] for row in read_rows(tmp_path / "a.csv", **options)] == [*map(float, texts)]

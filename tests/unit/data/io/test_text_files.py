@@ -14,6 +14,8 @@ import sparkdl
 from sparkdl import DataSpec
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.io.options import SavedReaderSettings
+from sparkdl.data.reading import ReadingOptions
 from sparkdl.errors import ConfigError, DataError
 from tests.contract.rotation import in_rotation
 from tests.support.case_groups import within
@@ -118,9 +120,55 @@ def test_invalid_options_are_rejected(save, options, message):
         read_rows(save(CSV), options)
 
 
-def test_decimal_mark_taken_from_another_column_is_reported(save, caplog):
-    read_rows(save('tags,x\n"1,2",1.234\n'))
-    assert "dots in column 'x' as thousands separators" in caplog.text
+def test_commas_that_may_separate_lists_do_not_decide_another_column(save):
+    with pytest.raises(DataError, match=r"'x' is ambiguous.*decimal"):
+        read_rows(save('tags,x\n"1,2",1.234\n'))
+    assert read_rows(save('tags,x\n"1,2",1.234\n'), {"decimal": "."}) == [{"tags": "1,2", "x": 1.234}]
+    assert read_rows(save("a;x\n1,2;1.234\n"), {"sep": ";"}) == [{"a": 1.2, "x": 1234}]
+
+
+def test_dots_separate_thousands_where_the_training_files_had_integers(save):
+    train = open_file_dataset(save("a,b\n1,900\n"))
+    assert [row["b"] for row in read_rows(save("a,b\n1,900\n2,1.490\n", "new.csv"), like=train)] == [900, 1490]
+
+
+def test_lines_that_a_pair_of_quotes_would_swallow_need_an_option(save):
+    path = save('n,text,y\n1,"a,x\n2,b,x\n3,c",y\n')
+    with pytest.raises(DataError, match=r"line 2.*look like rows"):
+        read_rows(path)
+    assert [len(read_rows(path, options)) for options in ({"quote": ""}, {"multiLine": True})] == [3, 1]
+    assert len(read_rows(save('n,address,y\n1,"12 Main St, Apt 4\nSalem, OR",x\n'))) == 1
+
+
+@pytest.mark.parametrize(
+    ("row", "is_totals"),
+    [
+        ("Total,21,10.5", True),
+        ("Grand Total:,,1.75", True),
+        (",21,10.5", True),
+        ("Total,4,2.5", False),
+        ("g,21,10.5", False),
+        (",4,2.5", False),
+    ],
+)
+def test_a_last_row_of_totals_is_skipped(save, row, is_totals):
+    text = "shop,n,x\n" + "".join(f"{shop},{n},{n / 2}\n" for n, shop in enumerate("abcdef", 1))
+    assert len(read_rows(save(f"{text}{row}\n"))) == 7 - is_totals
+
+
+def test_totals_are_found_after_many_blocks_and_kept_for_stored_models(save, monkeypatch):
+    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", 64)
+    path = save("id,y\n" + "1,2\n" * 200 + "Total,400\n")
+    assert read_rows(path) == [{"id": 1, "y": 2}] * 200
+    stored = sparkdl.DataSpec("id", "y", _reading=ReadingOptions(cleans_tables=False))
+    assert len(read_rows(path, spec=stored)) == 201
+
+
+def test_a_stored_option_of_spark_is_refused_where_it_matters(save):
+    like = SavedReaderSettings({"comment": "#", "maxColumns": 99}, {"format": "csv"})
+    assert read_rows(save("a,b\n1,x#\n"), like=like) == [{"a": 1, "b": "x#"}]
+    with pytest.raises(ConfigError, match="comment='#'"):
+        read_rows(save("a,b\n#1,x\n"), like=like)
 
 
 def test_saved_model_resolves_ambiguous_files_as_in_training(save, tmp_path):
@@ -156,7 +204,10 @@ def test_files_are_read_from_s3(tmp_path):
             read_rows(f"{s3.url}/absent")
 
 
-@pytest.mark.parametrize(("row", "warns"), [("kg,cm,", True), ("NA,-,x", False), ("oops,3,x", False)])
-def test_units_row_is_named_in_a_warning(save, caplog, row, warns):
-    read_rows(save(f"a,b,c\n{row}\n" + "1.5,2,x\n" * 9))
-    assert ("row of units" in caplog.text) == warns
+@pytest.mark.parametrize(
+    ("row", "is_units"),
+    [("kg,cm,", True), (",[m/s],text", True), ("NA,-,x", False), ("oops,3,x", False), ("unknown,M,z", False)],
+)
+def test_a_row_of_units_is_skipped(save, row, is_units):
+    rows = read_rows(save(f"a,b,c\n{row}\n" + "1.5,2,x\n" * 9))
+    assert rows == [{"a": 1.5, "b": 2, "c": "x"}] * 9 if is_units else len(rows) == 10

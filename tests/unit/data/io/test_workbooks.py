@@ -7,6 +7,7 @@ import pytest
 from openpyxl.worksheet.formula import ArrayFormula
 
 from sparkdl.data import read_path
+from sparkdl.errors import DataError
 from tests.unit.data.io.test_packed_files import WORKBOOKS
 
 SHOPS = pd.DataFrame({"region": ["north", "north", "north", "south"], "shop": [1, 2, 3, 1], "x": [0.5, 1.5, 2.5, 3.5]})
@@ -45,11 +46,23 @@ def test_merges_that_only_arrange_the_page_add_no_rows_and_no_header(write, capl
     assert "merged" not in caplog.text
 
 
-def test_a_header_of_two_rows_is_read_from_the_second(write, caplog):
+def test_a_header_of_two_rows_is_read_from_the_second(write):
     path = write([["id", "sales", None, "y"], [None, "min", "max"], [1, 2, 3, 4]], ["A1:A2", "B1:C1", "D1:D2"])
     assert read_columns(path) == {"id": [1], "min": [2], "max": [3], "y": [4]}
     assert read_columns(path, columns=["id", "y"]) == {"id": [1], "y": [4]}
-    assert "across columns, the first at B1" in caplog.text
+
+
+def test_groups_name_the_columns_whose_own_names_repeat(write):
+    path = write(
+        [["id", "sales", None, "costs"], [None, "min", "max", "min", "max"], [1, 2, 3, 4, 5]], ["B1:C1", "D1:E1"]
+    )
+    assert list(read_columns(path)) == ["id", "sales min", "sales max", "costs min", "costs max"]
+
+
+def test_a_value_across_columns_fills_those_with_a_name(write):
+    rows = [["id", "a", "b", "note"], [1, 5, None, "wide"], [2, 6, 7, "text"]]
+    path = write(rows, ["B2:C2", "D1:E1", "D2:E2"])
+    assert read_columns(path) == {"id": [1, 2], "a": [5, 6], "b": [5, 7], "note": ["wide", "text"]}
 
 
 @pytest.mark.parametrize(
@@ -76,32 +89,38 @@ def test_a_name_beside_a_row_of_units_is_not_a_value(write):
     assert read_columns(path)["y"] == [None, 2]
 
 
-def test_merged_cells_of_opendocument_are_reported(caplog):
-    read_columns(WORKBOOKS / "merged.ods")
-    assert "merged cells" in caplog.text
-    caplog.clear()
-    read_columns(WORKBOOKS / "a.ods")
-    assert not caplog.text
+def test_merged_cells_of_opendocument_are_filled():
+    assert read_columns(WORKBOOKS / "merged.ods") == SHOPS.to_dict("list")
 
 
-def test_formulas_without_results_are_reported(write, caplog):
-    assert read_columns(write([["n", "x"], [1, 2], [2, "=A3*2"], [3, "=A4*2"]]))["x"] == [2, None, None]
-    assert "2 formula(s) that were never calculated, the first in B3" in caplog.text
+def test_a_used_column_of_formulas_without_results_is_refused(write):
+    path = write([["n", "x"], [1, 2], [2, "=A3*2"], [3, "=A4*2"]])
+    with pytest.raises(DataError, match=r"'x' has formulas.*exclude"):
+        read_columns(path)
+    assert read_columns(path, columns=["n"]) == {"n": [1, 2, 3]}
 
 
-@pytest.mark.parametrize(("name", "values"), [("placeholders", [7, None, None]), ("results", [7, 0, 2])])
-def test_the_zeros_that_xlsxwriter_stores_are_not_results(name, values, caplog):
-    assert read_columns(WORKBOOKS / f"formula_{name}.xlsx")["x"] == values
-    assert ("formula(s)" in caplog.text) == (None in values)
+def test_a_single_formula_without_a_result_is_missing_or_a_total(write, caplog):
+    assert read_columns(write([["n", "x"], [1, 2], [2, "=A3*2"], [3, 6]]))["x"] == [2, None, 6]
+    assert "1 formula(s) that were never calculated, the first in B3" in caplog.text
+    assert read_columns(write([["n", "x"], [1, 2], [2, 4], ["Total", "=SUM(B2:B3)"]])) == {"n": [1, 2], "x": [2, 4]}
 
 
-def test_an_array_formula_without_results_leaves_its_whole_range_missing(tmp_path):
+def test_the_zeros_that_xlsxwriter_stores_are_not_results():
+    assert read_columns(WORKBOOKS / "formula_results.xlsx")["x"] == [7, 0, 2]
+    with pytest.raises(DataError, match="never calculated"):
+        read_columns(WORKBOOKS / "formula_placeholders.xlsx")
+
+
+def test_an_array_formula_without_results_covers_its_whole_range(tmp_path):
     workbook = openpyxl.Workbook()
     for row in (["n", "x", "y"], [1, 0, 0], [2, 0, 0], [3, 0, 0]):  # zeros, as XlsxWriter fills the range
         workbook.active.append([None] * 24 + row)
     workbook.active["Z2"] = ArrayFormula("Z2:AA3", "=Y2:Y3*{1,2}")
     workbook.save(tmp_path / "a.xlsx")
-    assert read_columns(tmp_path / "a.xlsx") == {"n": [1, 2, 3], "x": [None, None, 0], "y": [None, None, 0]}
+    assert read_columns(tmp_path / "a.xlsx", columns=["n"]) == {"n": [1, 2, 3]}
+    with pytest.raises(DataError, match="'y' has formulas"):
+        read_columns(tmp_path / "a.xlsx", columns=["y"])
 
 
 def test_a_note_beside_the_table_does_not_hide_a_header_with_an_index(write):
@@ -115,14 +134,11 @@ def test_an_indented_table_is_found_below_its_title(write, caplog, indent, width
     rows = [[], ["Report"], [], list(SHOPS), *SHOP_ROWS, ["Total"]]
     columns = read_columns(write([[None] * indent + row[:width] for row in rows]))
     assert list(columns) == list(SHOPS)[:width]
-    assert columns["shop"] == [1, 2, 3, 1, None]
+    assert columns["shop"] == [1, 2, 3, 1]
     assert "totals row" in caplog.text
 
 
-@pytest.mark.parametrize(("cells", "warns"), [(["007", "7"], True), (["12E3", "5"], True), (["7", "0.5"], False)])
-def test_text_cells_that_lose_their_spelling_are_reported(write, caplog, cells, warns):
+@pytest.mark.parametrize(("cells", "is_code"), [(["007", "7"], True), (["12E3", "5"], True), (["7", "0.5"], False)])
+def test_text_cells_that_would_lose_their_spelling_stay_text(write, cells, is_code):
     path = write([["code", "n"], *([cell, 1] for cell in cells)])
-    assert read_columns(path, text=["code"])["code"] == cells
-    assert not caplog.text
-    assert read_columns(path)["code"] == [*map(float, cells)]
-    assert (f"{cells[0]!r} in column 'code'" in caplog.text) == warns
+    assert read_columns(path)["code"] == (cells if is_code else [*map(float, cells)])
