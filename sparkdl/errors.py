@@ -50,6 +50,10 @@ class InvalidValueError(SparkdlError, ValueError):
     """An argument has an invalid value or shape."""
 
 
+class InvalidRowError(InvalidValueError):
+    """A network cannot compute one of the rows of a batch, such as one with an id outside an embedding table."""
+
+
 class InvalidTypeError(SparkdlError, TypeError):
     """An argument has an unsupported type."""
 

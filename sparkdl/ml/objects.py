@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -21,7 +20,6 @@ from sparkdl.fitting.arguments.settings import resolve_component
 from sparkdl.fitting.arguments.torch.optimizers import is_torch_optimization
 from sparkdl.nn import Layer, Loss, Sequential
 from sparkdl.nn.codec import LOSSES, decode_layer, decode_loss, encode
-from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import PeerStrategy
@@ -31,8 +29,6 @@ from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.config import Training
 from sparkdl.train.metrics.function import wrap_function
 from sparkdl.train.metrics.metric_set import METRICS
-
-log = logging.getLogger(__name__)
 
 SOURCE = "estimator"  # prefix of error messages
 BASE_CLASSES: dict[str, tuple[type, ...]] = {
@@ -90,10 +86,7 @@ def build_param_object(name: str, value: Any) -> Any:
 
 def _serialize_param_value(name: str, value: Any) -> Any:
     """Convert a param value, such as an optimizer, to JSON-compatible data. Return it unchanged if that fails."""
-    record = get_import_record(value)
-    is_imported = isinstance(value, Layer) and (value.is_imported or (record is not None and record.is_whole))
-    if record is not None and not is_imported:
-        log.warning("network keeps only the layers of from_onnx(...).net. For its weights too, pass from_onnx(...)")
+    is_imported = isinstance(value, Layer) and (value.is_imported or bool(getattr(value, "_initial_values", None)))
     if isinstance(value, str | Mapping) or is_imported or (name == "loss" and is_foreign_loss(value)):
         return value  # an imported network would lose its weights
     if is_torch_optimization(value):

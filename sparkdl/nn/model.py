@@ -241,7 +241,7 @@ class Model:
         with self.use_arithmetic(), packed.reuse(), self._preparation.use(p, weights, is_wanted=prepare) as net:
             if self.net.has_varying_outputs and len(x):
                 return concatenate_padded([net.forward(p, x[i : i + step], ctx)[0] for i in starts])
-            z = np.empty((len(x), *self.out_shape), params.dtype)
+            z = np.empty((len(x), *self.out_shape), getattr(self.net, "output_dtype", "") or params.dtype)
             for start in starts:
                 rows = slice(start, start + step)
                 z[rows] = net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]

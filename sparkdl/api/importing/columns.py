@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.importing.binding import (
     check_feature,
     check_preprocessing,
@@ -51,6 +51,8 @@ class Network(NamedTuple):
         sample: The outputs (N, ...) for a few random rows.
         ends_in_sigmoid: Whether a sigmoid computes the outputs.
         module: A copy of the PyTorch module, without its weights.
+        final_operator: The result of `name_final_operator`, if `graph` does not show it.
+        classes: The class labels that an ONNX file names.
     """
 
     net: Layer
@@ -58,6 +60,8 @@ class Network(NamedTuple):
     sample: Array
     ends_in_sigmoid: bool
     module: Any = None
+    final_operator: str = ""
+    classes: Sequence[Label] = ()
 
 
 def describe_features(spec: DataSpec, example: Any, guesses: Mapping[str, Argument]) -> tuple[DataSpec, list[Column]]:

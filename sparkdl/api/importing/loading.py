@@ -46,6 +46,10 @@ def from_pretrained(
     never padded, so a row's prediction does not depend on other rows. Images are resized and cropped exactly as by
     torchvision. A LightningModule predicts with its `predict_step`, if it defines one.
 
+    An ONNX file that sparkdl cannot import exactly, such as a tree model, runs on ONNX Runtime. That needs the
+    `onnxruntime` extra wherever the model scores, and the model cannot be trained. A classifier keeps the file's
+    classes and probabilities. If it has no probabilities, its label gets the probability 1.
+
     Pass texts to `predict` in a list, because a single string may be read as a path. Requests to a server or to MLflow
     must use the model's own column names.
 
@@ -75,8 +79,8 @@ def from_pretrained(
             in `spec`, the classes are independent tags. Outputs of the shape (classes, height, width), or of one
             channel for two classes, give masks. Their classes must be integers.
         from_logits: True if the outputs for `classes` are logits or log-probabilities, and False if they are
-            probabilities. By default, they are read as probabilities if the network ends in a sigmoid, or if its
-            outputs for random rows sum to 1.
+            probabilities. By default, they are read as probabilities if the network ends in a sigmoid or a softmax, or
+            if its outputs for random rows sum to 1. It is required for other outputs that lie between 0 and 1.
         output: The name or the index of the output to predict, if there are several, as in a tuple or a dict. By
             default they are flattened and concatenated, with a warning.
 
@@ -105,6 +109,11 @@ def from_pretrained(
             "from_pretrained takes a name, a folder, a torch.nn.Module or an .onnx file; got "
             f"{repr(path) if path else f'a {type(name).__name__}'}. For stored weights, create the module, call its "
             f"load_state_dict, and pass the module. {OTHER_WAY}"
+        )
+    if path.lower().endswith(".pt2"):
+        raise ConfigError(
+            "from_pretrained does not open .pt2 files, because loading one can run code. If you trust the file, pass "
+            f"torch.export.load({path!r}).module() and example=... Its batch size must be dynamic."
         )
     for_names: dict[str, Any] = {"revision": revision, "max_length": max_length, "prompt_format": prompt_format}
     for_networks = {"spec": spec, "example": example, "classes": classes, "from_logits": from_logits, "output": output}

@@ -52,8 +52,10 @@ def import_model(
         raise
     except ValueError as error:
         raise ConfigError(f"{error}\n{OTHER_WAY}") from error
+    if {*classes} == {*network.classes} and [*classes] != [*network.classes]:
+        raise ConfigError(f"classes must be in the file's order {network.classes}; got {classes}. Omit it.")
     info = describe_data(described, columns, network.graph)
-    net, loss, info = describe_outputs(network, info, classes, from_logits)
+    net, loss, info = describe_outputs(network, info, classes or network.classes, from_logits)
     task = choose_task(info.spec, loss)
     is_named = given.task_name or given.declares_classification or rules_out_classes(given)
     if is_named and (named := given.task_name or ("multilabel" if given.tags else given.task)) != task.name:

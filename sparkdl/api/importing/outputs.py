@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -15,13 +15,32 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.spec import SEGMENTATION
 from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Softmax, SoftmaxCrossEntropy
-from sparkdl.nn.operators.program import Argument, Step
+from sparkdl.nn.operators.program import Argument, Step, iter_references
 from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.tasks.registry import rules_out_classes
 
 log = logging.getLogger(__name__)
 
 OUTPUT_REMEDY = "Select one by its name or its index, as in output=0"
+# Operators of PyTorch and ONNX, in lower case and without underscores.
+SELECTING = {"cast", "clone", "flatten", "gather", "getitem", "identity", "index", "permute", "reshape", "select"}
+SELECTING |= {"dequantizelinear", "quantizelinear", "slice", "split", "squeeze", "to", "transpose", "unsqueeze", "view"}
+COMBINING = {"add", "cat", "concat", "mean", "mul", "reducemean", "reducesum", "sub", "sum"}
+LINEAR = ("addmm", "batchnorm", "bmm", "conv", "einsum", "embedding", "gemm", "layernorm", "linear", "matmul", "mm")
+
+
+def name_final_operator(producers: Mapping[str, tuple[str, Sequence[str]]], output: str) -> str:
+    """Name the operator whose results an output holds, or return "linear" if they are unbounded.
+
+    `producers` maps each computed value to its operator and that operator's inputs.
+    """
+    operator, inputs = producers.get(output, ("", ()))
+    operator = operator.lower().replace("_", "")
+    if operator in SELECTING:
+        return name_final_operator(producers, inputs[0])
+    if operator in COMBINING and {name_final_operator(producers, x) for x in inputs} - {""} == {"linear"}:
+        return "linear"
+    return "linear" if operator.startswith(LINEAR) else operator
 
 
 def describe_outputs(
@@ -42,7 +61,10 @@ def describe_outputs(
         log.warning("the network has %d outputs, which are flattened and concatenated. %s", outputs, OUTPUT_REMEDY)
     if not classes:
         spec = replace(info.spec, task="regression")
-        return network.net, MSE(), replace(info, spec=spec, target_shape=() if shape == (1,) else shape)
+        net = network.net
+        if isinstance(net, OperatorGraph) and any(y.dtype in ("int32", "int64") for y in net.outputs):
+            net = replace(net, output_dtype="float64").with_initial_values(vars(net)["_initial_values"])
+        return net, MSE(), replace(info, spec=spec, target_shape=() if shape == (1,) else shape)
     has_pixels = len(shape) == 3 and count > 1 and all(type(label) is int for label in classes)
     is_binary = count == 2 and (shape == (1,) or (has_pixels and shape[0] == 1))
     has_channels = has_pixels and count in shape[::2] and not network.ends_in_sigmoid
@@ -68,16 +90,19 @@ def describe_outputs(
 
 
 def _has_probabilities(network: Network, axis: int, from_logits: bool | None) -> bool:
-    """Return whether the outputs are known or declared to be probabilities. Warn if they only look like them."""
+    """Return whether the outputs are known or declared to be probabilities. Refuse if they only look like them."""
+    steps = {step.name: (step.operator, [*iter_references(step.args)]) for step in network.graph.steps}
+    final = network.final_operator or name_final_operator(steps, network.graph.outputs[0].name)
     y = network.sample if network.sample.ndim > 1 else network.sample[:, None]
     is_in_range = bool(((y >= 0) & (y <= 1)).all())
-    is_known = network.ends_in_sigmoid or (is_in_range and np.allclose(y.sum(axis=axis), 1, atol=1e-4))
+    is_normalized = is_in_range and np.allclose(y.sum(axis=axis), 1, atol=1e-4)
+    is_known = network.ends_in_sigmoid or final in ("sigmoid", "softmax") or is_normalized
     if from_logits and is_known:
         raise ConfigError("from_logits=True needs logits, but the network already returns probabilities. Omit it.")
-    if from_logits is None and is_in_range and not is_known:
-        log.warning(
-            "the outputs are read as logits, although those for random rows lie between 0 and 1. Set from_logits=False "
-            "if they are probabilities, and otherwise from_logits=True"
+    if from_logits is None and is_in_range and not is_known and final != "linear":
+        raise ConfigError(
+            "The outputs may be probabilities or logits: those for random rows lie between 0 and 1. Pass "
+            "from_logits=False for probabilities, or from_logits=True for logits."
         )
     return is_known or from_logits is False
 

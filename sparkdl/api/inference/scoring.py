@@ -30,7 +30,7 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.data.text.encoders import is_finished
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, InvalidRowError
 from sparkdl.nn import GraphLoss, Model
 from sparkdl.nn.losses.graph import decode_positions
 from sparkdl.nn.losses.standardized import unwrap_loss
@@ -274,7 +274,9 @@ class Scorer:
         return np.concatenate(chunks)
 
     def _bind_decoder(self, rows: pa.RecordBatch, valid: Array) -> Decoder:
-        return self._decoder.for_rows(rows.filter(pa.array(valid))) if self._decoder.reads_rows else self._decoder
+        if not self._decoder.reads_rows:
+            return self._decoder
+        return self._decoder.for_rows(rows.filter(pa.array(valid))).with_predictor(lambda more: self.predict([more]))
 
     def _apply_to_chunks(self, function: Callable[[Array], Array], rows: Iterable[pa.RecordBatch]) -> Iterator[Array]:
         """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
@@ -393,7 +395,18 @@ class Scorer:
         yield batch, True
 
     def _run_network(self, x: Array) -> Array:
-        return _get_thread_pool().compute_model_outputs(self.model, self.params, x, prepare=True)
+        """Return the raw outputs, with NaN for skipped rows that the network rejects. Bisection finds those rows."""
+        try:
+            return _get_thread_pool().compute_model_outputs(self.model, self.params, x, prepare=True)
+        except InvalidRowError as e:
+            if self.data.spec.handle_invalid != "skip":
+                raise DataError(f"{e} To skip such rows, call model.with_invalid_rows_allowed().") from e
+        if len(x) > 1:
+            return concatenate_padded([self._run_network(half) for half in np.array_split(x, 2)])
+        shape = self.model.out_shape
+        if self.model.net.has_varying_outputs:
+            shape = (max(1, *self.model.net.measure_outputs(x)), *shape[1:])
+        return np.full((len(x), *shape), np.nan, self.params.dtype)
 
     def _compute_outputs(self, x: Array, rows: pa.RecordBatch | None = None) -> Array:
         """Return the raw outputs for the network inputs x. `rows` are the input rows that x was encoded from."""

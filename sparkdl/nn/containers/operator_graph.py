@@ -67,6 +67,7 @@ class OperatorGraph(Layer):
         branches: For a mode in which the source model tests sizes, the conditions and any other steps. The first branch
             of a mode holds the conditions of its own steps.
         groups_by_length: Whether a prediction runs the rows of each length separately, so that no list is padded.
+        output_dtype: The type of the outputs, if it is not that of the parameters. "float64" keeps integers exact.
     """
 
     inputs: Sequence[Argument]
@@ -77,6 +78,7 @@ class OperatorGraph(Layer):
     cost: Sequence[int] = field(default=(0, 0, 0), kw_only=True)
     branches: Sequence[Branch] = field(default=(), kw_only=True)
     groups_by_length: bool = field(default=False, kw_only=True)
+    output_dtype: str = field(default="", kw_only=True)
 
     is_imported = True
     reads_raw_inputs = True
@@ -294,7 +296,7 @@ class OperatorGraph(Layer):
                 new = stop_gradient(values[UPDATE + v.name])
                 proposal = propose_buffer(v, old[v.name], new, (ctx.step_rows or rows) / max(rows, 1))
                 trace.new_buffers |= {(name,): np.asarray(value, dtype) for name, value in proposal.items()}
-        return [values[y.name].astype(dtype, copy=False) for y in self.outputs]
+        return [values[y.name].astype(self.output_dtype or dtype, copy=False) for y in self.outputs]
 
     def _select_branch(self, inputs: Sequence[Any], ctx: Ctx) -> int | None:
         if not self.branches:

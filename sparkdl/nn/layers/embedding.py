@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._base.fields import check_positive
 from sparkdl._base.typing import Array, Shape
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidRowError, InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
@@ -102,7 +102,7 @@ class Embedding(Layer):
             indices = x.astype(np.intp)
         bad = np.flatnonzero(~((indices == x) & (indices >= 0) & (indices < self.size)))
         if bad.size:
-            raise InvalidValueError(
+            raise InvalidRowError(
                 f"Embedding(size={self.size}) takes integers in 0..{self.size - 1}; got {x.flat[bad[0]]} "
                 f"({bad.size} of {x.size} are invalid). Encode the values as indices, or increase size."
             )

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._base.typing import Array
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidRowError
 from sparkdl.nn._autodiff.traced import assign, pass_through, record, stop_gradient
 from sparkdl.nn.operators.registry import register
 from sparkdl.ops.embedding import embed, embed_grad, scatter_columns
@@ -37,7 +37,7 @@ def _add_at(x: Any, key: Any, values: Any) -> Any:
 def _check_indices(indices: Array, size: int, subject: str) -> None:
     for index in (indices.min(initial=0), indices.max(initial=0)):
         if not 0 <= index < size:
-            raise InvalidValueError(
+            raise InvalidRowError(
                 f"{subject} takes integers in 0..{size - 1}; got {index}. Encode the values as indices, or enlarge the "
                 "layer."
             )
