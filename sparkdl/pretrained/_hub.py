@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import time
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -16,6 +17,7 @@ from sparkdl.pretrained._extra import import_optional_module
 # Like hf_hub_download, a request is retried only if the cache cannot answer instead.
 ONE_ATTEMPT: dict[str, Any] = {"timeout": 10, "max_retries": 0}
 RETRIES: dict[str, Any] = {"timeout": 60, "retry_on_status_codes": (408, 429, 500, 502, 503, 504)}
+RETRY_WAITS_S = (1, 2, 4, 8)
 CONFIG = "config.json"
 ADAPTER_CONFIG = "adapter_config.json"
 FIRST_FILES = (CONFIG, ADAPTER_CONFIG)  # every model has one of them
@@ -75,6 +77,13 @@ class HubModel:
                 # This records the branch's commit in the cache, which then works offline without the saved listing.
                 with suppress(OSError):
                     download(self.name, filename, revision=self._requested)
+            for wait_s in RETRY_WAITS_S:  # the client does not repeat a transfer after a server error
+                try:
+                    return Path(download(self.name, filename, revision=self.commit))
+                except Exception as e:
+                    if getattr(getattr(e, "response", None), "status_code", 0) < 500:
+                        raise
+                time.sleep(wait_s)
             return Path(download(self.name, filename, revision=self.commit))
         except Exception as e:
             raise self._build_error(filename, e) from e
