@@ -51,7 +51,7 @@ OPAQUE = re.compile(r"UDF|EvalPython|LogicalRDD|ExistingRDD")
 SHUFFLE = re.compile(r"AdaptiveSparkPlan|Exchange|Subquery")
 KEEPS_PARTITIONS = re.compile(r"Project |Filter |MapInArrow sparkdl_|Sort .*, false, Stat|\w+EvalPython")
 EXCHANGE = re.compile(r"Exchange (?!\w+\(uri#)|Coalesce |CollectLimit |TakeOrderedAndProject")
-FIXED_PARTITIONS = re.compile(r"(?:Repartition |RepartitionByExpression \[.*\], |Range .*splits=Some\()(\d+)")
+FIXED_PARTITIONS = re.compile(r"^(?:Repartition |RepartitionByExpression \[.*\], |Range .*splits=Some\()(\d+)")
 COMPRESSED_TEXT = re.compile(r"\.(gz|deflate|zst|lz4|snappy)$")
 
 _row_limits: WeakKeyDictionary[DataFrame, int] = WeakKeyDictionary()  # bounds on row counts that probes have found
@@ -76,7 +76,7 @@ class InputPlan:
     @cached_property
     def _explained(self) -> str:
         try:
-            return explain(self._selected)
+            return explain(self._selected).replace("PythonMapInArrow", "MapInArrow")  # its name in Spark 3.5
         except SPARK_ERRORS:  # the job that reads the rows reports an invalid query
             return ""
 
@@ -176,11 +176,12 @@ class InputPlan:
         """The approximate number of partitions that have rows, or None if only running the query would tell."""
         if self._top_operator.startswith("GlobalLimit"):
             return 1
-        if fixed := FIXED_PARTITIONS.match(self._top_operator):
-            return int(fixed[1])
-        if not self.text or SHUFFLE.search(self._explained):
-            return None
-        counts = [self._count_file_splits()] if self.files else []
+        counts = list(map(int, FIXED_PARTITIONS.findall(self._top_operator)[:1]))
+        # A coalesce sets only an upper bound.
+        is_fixed = counts and not re.match(r"Repartition \d+, false", self._top_operator)
+        if is_fixed or not self.text or SHUFFLE.search(self._explained):
+            return min(counts, default=None)
+        counts += [self._count_file_splits()] if self.files else []
         if not is_connect_session(self.df.sparkSession):
             with suppress(*SPARK_ERRORS):
                 counts.append(self._selected._jdf.queryExecution().toRdd().getNumPartitions())
