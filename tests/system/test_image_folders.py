@@ -146,6 +146,18 @@ def test_unusable_layouts_are_explained():
         open_file_dataset("splits", spec=spec)
 
 
+@pytest.mark.long
+def test_spark_reads_the_names_that_cameras_write(spark, pictures):
+    photo = pictures[0].rename(pictures[0].with_name("_DSC1.png")).resolve()
+    rows = read_files(spark, str(photo.parents[1]), "binaryFile").select("path", "content", "label").collect()
+    assert len(rows) == len(pictures)
+    assert (f"file:{photo}", photo.read_bytes(), photo.parent.name) in map(tuple, rows)
+    with pytest.raises(DataError, match="start with _"):
+        read_files(spark, f"{photo.parents[1]}/*/*.png")
+    photo.unlink()
+    assert read_files(spark, f"{photo.parents[1]}/*/*.png").count() == len(pictures) - 1
+
+
 def test_plots_beside_a_table_are_not_an_image_folder(pictures):
     Path("table").mkdir()
     pq.write_table(pa.table({"x": [1]}), "table/part.parquet")

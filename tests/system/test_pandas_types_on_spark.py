@@ -107,13 +107,15 @@ def test_unreadable_columns_are_skipped_unless_required(
     others["clock"] = pa.array([time(10)])
     put(tmp_path / "day=1/p.parquet", {**UNREADABLE, **others}, use_deprecated_int96_timestamps=True)
     put(tmp_path / "day=2/p.parquet", {"half": [1.0]})  # must not become a column that is null on the first day
-    for df in (read_lake(spark, tmp_path, {"uuid"}), read_files(spark, str(tmp_path))):
+    for df in (read_lake(spark, tmp_path, {"uuid"}), read_files(spark, str(tmp_path), _unused=lambda _: UNREADABLE)):
         assert sorted(df.columns) == ["clock", "day", "int96", "uuid"]
         assert df.where("day = 1").first().clock == "10:00:00.000000"
         assert tuple(df.where("day = 1").selectExpr("uuid", "unix_micros(int96)").first()) == (b"u" * 16, 1)
-    assert all(f"Skipping column {name!r}" in caplog.text for name in UNREADABLE)
+    assert all(f"Skipping the unused column {name!r}" in caplog.text for name in UNREADABLE)
     with pytest.raises(DataError, match=r"'half' is needed.*halffloat in .*day=1/p.parquet"):
         read_lake(spark, tmp_path, {"half"})
+    with pytest.raises(DataError, match="exclude"):
+        read_files(spark, str(tmp_path))
 
 
 def test_corrupt_file_beside_nanoseconds_is_named(spark: SparkSession, tmp_path: Path) -> None:

@@ -114,11 +114,17 @@ def test_option_that_cannot_change_the_rows_is_ignored_with_a_warning(spark, row
     deltalake.write_deltalake(tmp_path / "delta", make_rows())
     make_rows().select(["a"]).to_pandas().to_csv(tmp_path / "a.csv", index=False)
     for path in (rows, tmp_path / "delta", tmp_path / "a.csv"):
-        assert read_data(spark, path, options={"header": True, "inferSchema": True, "owner": "risk"}).count() == 48
-        for name in ("versionAsOf1", "snapshot-id", "readChangeFeed", "pathGlobFiltr" if path.is_file() else "brnach"):
+        assert read_data(spark, path, options={"header": True, "inferSchema": True}).count() == 48
+        for name in (
+            "owner",
+            "versionAsOf1",
+            "snapshot-id",
+            "readChangeFeed",
+            "pathGlobFiltr" if path.is_file() else "brnach",
+        ):
             with pytest.raises(ConfigError, match=f"'{name}'"):
                 read_data(spark, path, options={name: "1"})
-    assert "has no option 'owner'" in caplog.text
+    assert "does not need the option 'header'" in caplog.text
     for name in ("parquet", "delta"):
         command = ("predict", MODEL, rows, tmp_path / f"{name}-out", "--output-format", name, "--output-option")
         assert run_command(*command, "mode=append").code == 2

@@ -46,7 +46,8 @@ FILE_ENDINGS = "|".join([*EXTENSIONS, *COMPRESSIONS, "txt|xls[xmb]?|ods|feather|
 DATA_FILE = re.compile(rf"(?i).*\S\.({FILE_ENDINGS})")
 # A URL, an absolute or explicitly relative path, or one line that starts in a folder and ends like a file or a folder.
 CERTAIN_PATH = re.compile(rf"(?i)\w+:[/\\]|[/~]|\.\.?[/\\]|\S+[/\\].*(\w[/\\]\*?|\.({FILE_ENDINGS}|zip|xz))\Z")
-PATH_LIKE = re.compile(r"[^?!,]*\w[/\\][^?!,]*[\w/*]|.*\w\.[a-zA-Z]\w{1,6}")
+# Words that start in a folder, or end like a data file in a format that cannot be read.
+PATH_LIKE = re.compile(r"[a-z_\d-]{4,}[/\\][^?!,]*\w|[^?!,]*\w\.(cvs|data?|tab|pkl|pickle|sav|dta|db|sqlite|h5|np[yz])")
 
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
@@ -122,13 +123,11 @@ def _list_values(x: Any, info: DataInfo) -> Any:
     first = x[0] if isinstance(x, list | tuple) and x else None
     if len(kinds) == 2 and all(isinstance(kind, Text) for kind in kinds) and (is_pair(x) or is_pair(first)):
         pairs = [x] if is_pair(x) else x
-        if isinstance(x, list) and is_pair(x):
-            log.warning("two strings are read as one pair of %r and %r. Pass a list of pairs", *info.spec.features)
         if all(map(is_pair, pairs)):
             return pa.table({name: [pair[i] for pair in pairs] for i, name in enumerate(info.spec.features)})
-    if is_one_text(x, info) and PATH_LIKE.fullmatch(x):
-        log.warning("no such path exists, so %.80r is read as a text. Pass texts in a list, and paths as a Path", x)
-    elif isinstance(kinds[0], Text | Chat) and _may_be_sentence(x) and not is_one_text(x, info):
+    if is_one_text(x, info) and isinstance(kinds[0], Text) and PATH_LIKE.fullmatch(x):
+        raise DataError(f"{x!r} looks like a path, but does not exist. To score it as a text, pass [{x!r}].")
+    if isinstance(kinds[0], Text | Chat) and _may_be_sentence(x) and not is_one_text(x, info):
         log.warning("%.80r is read as a path. To score it as a text, pass it in a list", x)
     is_one_chat = isinstance(kinds[0], Chat) and is_message(first)
     if is_one_text(x, info) or is_one_chat or is_instance(x, "PIL.Image", "Image"):

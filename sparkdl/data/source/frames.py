@@ -5,9 +5,9 @@ Each public function converts its frames first and only once, because a stream c
 
 from __future__ import annotations
 
-import logging
 import sys
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
+from weakref import WeakSet
 
 import pyarrow as pa
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from sparkdl.data.spec import DataSpec
 
-log = logging.getLogger(__name__)
+_consumed_readers: WeakSet[pa.RecordBatchReader] = WeakSet()
 
 INDEX_LEVEL = "__sparkdl_index"
 # These export streams too, but Spark's rows must stay on the executors, and pandas has indexes and Python objects.
@@ -113,8 +113,11 @@ def _read_stream(data: ArrowStream) -> pa.Table | None:
         ) from e
     if not pa.types.is_struct(rows.type):
         return None
-    if isinstance(data, pa.RecordBatchReader) and not rows.num_chunks:
-        log.warning("The RecordBatchReader has no rows left. To use its rows twice, pass the result of read_all()")
+    if isinstance(data, pa.RecordBatchReader):
+        if rows.num_chunks:
+            _consumed_readers.add(data)
+        elif data in _consumed_readers:
+            raise DataError("The RecordBatchReader has no rows left. To use its rows twice, pass reader.read_all().")
     return pa.Table.from_batches(map(pa.RecordBatch.from_struct_array, rows.chunks), pa.schema(rows.type))
 
 

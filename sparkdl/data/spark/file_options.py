@@ -29,7 +29,7 @@ LOOKUP_ERRORS: tuple[type[Exception], ...] = (TypeError, *SPARK_ERRORS)  # Py4J 
 def check_file_options(
     spark: SparkSession, file_format: str, options: Mapping[str, Any], *, writing: bool = False
 ) -> list[str]:
-    """Warn about the options that Spark's reader or writer of a file format ignores, and return their names.
+    """Return the names of the harmless options that Spark's reader or writer of a file format ignores.
 
     Names with a dot are Hadoop settings and always pass. Spark Connect cannot list a format's options, so only those
     that select rows are recognized there.
@@ -47,7 +47,7 @@ def check_file_options(
         reject_options(find_essential_options(options, writing=writing), subject)
         return []
     unknown = {name: value for name, value in options.items() if name.lower() not in known}
-    check_unknown_options(unknown, subject, writing=writing, known=() if writing else known | common)
+    check_unknown_options(unknown, subject, known=() if writing else known | common)
     return list(unknown)
 
 

@@ -339,7 +339,9 @@ def _read_differing_files(
     folders = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in lines.schema if f.name != LINE]
     base = {"basePath": unquote(uris[0]).rsplit("/", len(folders) + 1)[0]} if folders else {}
     files = [escape_glob(unquote(uri)) for uri in uris]
-    required = None if reader._copies is not None and reader._copies.replaces_input else reader._expected
+    # Without a model or a spec, any column may become a feature.
+    needs_all = reader._copies is not None or reader.inference.default_role == "any"
+    required = reader.select_columns if needs_all else reader._expected
     return read_merged(spark, reader.format, files, {**base, **options}, folders, required, {})
 
 

@@ -22,7 +22,6 @@ from sparkdl.data.io import image_files
 from sparkdl.data.io.decoding import decode_document
 from sparkdl.data.io.files import list_local_folder, sample_table
 from sparkdl.data.io.options import TEXT_FORMATS
-from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
 from sparkdl.data.layouts.examples import Examples, can_train, list_examples, list_files, list_telling_columns
 from sparkdl.data.layouts.matching import Listing, find_wrapper
@@ -32,14 +31,13 @@ from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.data.spark.location import escape_glob
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.errors import DataError
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.files import Files, LocalFiles
-from sparkdl.storage.filesystems import is_remote
+from sparkdl.storage.filesystems import is_remote, open_filesystem
 from sparkdl.storage.location import Location
-
-log = get_reader_logger(__name__)
 
 CONTENT_KEY = "sparkdl.file_content"  # column metadata that marks the bytes of a folder's images
 KEY = "_sparkdl_key"
@@ -131,6 +129,8 @@ def read_folder(
     if not isinstance(examples, Examples):
         return examples
     pattern = path if storage is None else None
+    if pattern and not options:
+        _require_no_hidden_files(spark, pattern, examples.labels)
     rows = _join_labels(spark, source.option("recursiveFileLookup", True), pattern, examples, listing)
     metadata = {CONTENT_KEY: True} if examples.labels_are_paths else {}
     labels = [F.col(VALUE).alias(examples.label, metadata=metadata)] if examples.label else []
@@ -173,7 +173,10 @@ def _join_labels(
     def load(paths: Collection[str]) -> DataFrame:
         segments = F.split("path", "/+")
         relative = F.array_join(F.slice(segments, len(re.split("/+", examples.root)) + 1, F.size(segments)), "/")
-        return source.load(pattern or _list_folders_to_load(examples.root, paths)).withColumn(KEY, relative)
+        files = source.load(pattern or _list_folders_to_load(examples.root, paths))
+        if hidden := [f"{examples.root}/{path}" for path in paths if re.search(r"(^|/)_[^/=]*$", path)]:
+            files = files.unionByName(_load_hidden_files(spark, hidden), allowMissingColumns=True)
+        return files.withColumn(KEY, relative)
 
     labels = examples.labels
     rows = load(labels)
@@ -193,11 +196,32 @@ def _join_labels(
     return rows.drop(KEY).withColumnRenamed(VALUE, KEY).join(masks, KEY, "left")
 
 
+def _load_hidden_files(spark: SparkSession, paths: Sequence[str]) -> DataFrame:
+    """Read files that Spark's sources skip, such as _DSC0001.JPG. The executors open them, as workers open paths."""
+    use_driver_python(spark)
+    read = F.udf(lambda path: open_filesystem(path).read_bytes(path), "binary", useArrow=False)
+    urls = [path if is_remote(path) else f"file:{path}" for path in paths]
+    files = create_dataframe(spark, pa.table({"path": urls, KEY: paths})).select("path", read(KEY).alias("content"))
+    return files.withColumn("length", F.length("content").cast("long"))
+
+
+def _require_no_hidden_files(spark: SparkSession, path: str, listed: Collection[str]) -> None:
+    """Raise DataError if Spark's listing of a folder or pattern has left out files whose names start with _."""
+    endings = {posixpath.splitext(name)[1] for name in listed}
+    name = f"_*{{{','.join(sorted({case(each) for each in endings for case in (str, str.lower, str.upper)}))}}}"
+    folder, _, last = path.rstrip("/").rpartition("/")
+    beside = [f"{folder}/{name if last == '*' else f'_{last}'}"] if last.startswith("*") else []
+    for pattern in (*beside, *(f"{folder}/{last}/{'*/' * depth}{name}" for depth in range(3))):
+        with suppress(*SPARK_ERRORS):  # which Spark raises if nothing matches
+            spark.read.format("binaryFile").load(pattern).inputFiles()
+            raise DataError(
+                f"Spark skips the files {redact(pattern)}, because their names start with _. Rename them, or pass "
+                "their folder without a pattern, in a session other than Spark Connect."
+            )
+
+
 def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
     """Return the URLs from which Spark loads `paths`. Folders starting with _ are listed, or Spark would skip them."""
-    if unseen := [path for path in paths if posixpath.basename(path).startswith("_")]:
-        example = redact(f"{root}/{unseen[0]}")
-        log.warning("Spark skips %d file(s) whose names start with _, such as %s. Rename them", len(unseen), example)
     hidden = {folder[0] for path in paths if (folder := re.match(r"(.*/)?_[^/=]*/", path))}
     folders = {find_wrapper(list(paths)), *hidden} if len(paths) > 1 else paths
     url = root if is_remote(root) else f"file:{root}"

@@ -180,8 +180,11 @@ def skip_unreadable_columns(schemas: Sequence[T.StructType], required: Collectio
     for name, description in found.items():
         problem = f"Spark cannot read its type, {description}"
         if name in required:
-            raise DataError(f"column {name!r} is needed, but {problem}. Write it as float32, a timestamp or text.")
-        log.warning("Skipping column %r, because %s", name, problem)
+            raise DataError(
+                f"column {name!r} is needed, but {problem}. Write it as float32, a timestamp or text, or train with "
+                f'exclude=["{name}"].'
+            )
+        log.warning("Skipping the unused column %r, because %s", name, problem)
     return [T.StructType([field for field in schema if field.name not in found]) for schema in schemas]
 
 

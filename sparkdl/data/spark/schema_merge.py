@@ -45,7 +45,7 @@ def read_merged(
     paths: Sequence[str],
     options: Mapping[str, Any],
     folders: Sequence[StructField],
-    required_columns: Collection[str] | None,
+    required_columns: Collection[str] | Callable[[Sequence[str]], Collection[str]] | None,
     schemas: dict[str, StructType],
 ) -> DataFrame:
     """Read Parquet or ORC files whose schemas may differ, or have types that Spark rejects.
@@ -56,7 +56,7 @@ def read_merged(
         paths: Files, with glob characters escaped.
         options: Reader options, with the "basePath" of `folders`.
         folders: The partition columns.
-        required_columns: See `union_by_name`.
+        required_columns: See `union_by_name`. A function selects them from all columns.
         schemas: The known schemas by path. Those that this call infers are added, in place.
 
     Raises:
@@ -97,7 +97,8 @@ def read_merged(
         for own in fields
     ]
     names = {name for schema in stored for name in schema.names}
-    required = None if required_columns is None else select_sources(names, required_columns)
+    wanted = required_columns(sorted(names)) if callable(required_columns) else required_columns
+    required = None if wanted is None else select_sources(names, wanted)
     readable = skip_unreadable_columns(stored, required or ())
     return union_by_name(list(map(SchemaGroup, map(tuple, members.values()), readable)), load, required)
 
@@ -153,8 +154,8 @@ def union_by_name(
         types[name] = _merge_types(typed)[name]
     for name in [name for name, data_type in types.items() if data_type is None]:
         if required_columns is None or name in required_columns:
-            raise DataError(_describe_type_conflict(name, groups))
-        log.warning("Skipping column %r: %s", name, _describe_type_conflict(name, groups))
+            raise DataError(f'{_describe_type_conflict(name, groups)} To train without it, pass exclude=["{name}"].')
+        log.warning("Skipping the unused column %r: %s", name, _describe_type_conflict(name, groups))
         del types[name]
     frames = [_cast_to_common_schema(load(group), group.schema, types) for group in groups]
     union = reduce(lambda one, other: one.unionByName(other, allowMissingColumns=True), frames)

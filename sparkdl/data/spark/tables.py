@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import posixpath
 import re
 import zlib
@@ -21,6 +20,7 @@ from pyspark.sql.types import StructField, StructType
 from sparkdl._base.credentials import redact_text
 from sparkdl._base.spark_settings import change_setting, read_setting
 from sparkdl._base.versions import from_arrow_type, to_arrow_schema
+from sparkdl.data.io.arrow import map_leaf_types
 from sparkdl.data.names import select_sources
 from sparkdl.data.spark._input_plan import name_reader
 from sparkdl.data.spark.location import locate, to_url
@@ -31,11 +31,9 @@ from sparkdl.data.tables.opening import open_table, to_plain_type
 from sparkdl.data.tables.options import Revision
 from sparkdl.data.tables.scans import LakeFile, Scan, Scannable, TableSource
 from sparkdl.data.tables.session_settings import add_pyiceberg_settings, resolve_for_deltalake
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, reraise_as
 from sparkdl.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.spark.session import get_default_parallelism, use_driver_python
-
-log = logging.getLogger(__name__)
 
 DELTA_SESSION_KEYS = ("spark.sql.extensions", "spark.sql.catalog.spark_catalog", "spark.sql.sources.default")
 
@@ -210,14 +208,14 @@ def _run_assigned_scans(
 
 
 def to_spark_schema(schema: pa.Schema, columns: Collection[str] | None) -> StructType:
-    """Convert the selected columns to nullable Spark fields, skipping types that Spark cannot receive."""
+    """Convert the selected columns to nullable Spark fields. Raises DataError for a type that Spark lacks."""
     fields = []
     selected = set(schema.names if columns is None else select_sources(schema.names, columns))
     for field in schema:
         if field.name in selected:
-            try:
-                fields.append(StructField(field.name, from_arrow_type(to_plain_type(field.type))))
-            except TypeError:
-                log.warning("Skipping column %r, because Spark does not support its type %s", field.name, field.type)
+            advice = f"Spark cannot receive column {field.name!r} of type {field.type} without the table's connector"
+            with reraise_as(DataError, advice, TypeError):
+                kind = map_leaf_types(field.type, to_plain_type)
+                fields.append(StructField(field.name, from_arrow_type(kind)))
     text = re.sub(r'("(?:nullable|containsNull|valueContainsNull)":)false', r"\1true", StructType(fields).json())
     return StructType.fromJson(json.loads(text))

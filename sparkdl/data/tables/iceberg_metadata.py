@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import posixpath
 import re
 from collections.abc import Sequence
@@ -10,8 +9,6 @@ from collections.abc import Sequence
 from sparkdl._base.credentials import redact
 from sparkdl.errors import DataError
 from sparkdl.storage.location import ICEBERG_METADATA
-
-log = logging.getLogger(__name__)
 
 # A Hadoop table commits by creating the next numbered file. Other catalogs keep a pointer to the current file.
 HADOOP_METADATA = re.compile(r"v(\d+)(\.gz)?\.metadata\.json(\.gz)?")
@@ -45,20 +42,11 @@ def find_metadata_file(root: str, names: Sequence[str], hint: str = "") -> str:
     numbered = sorted((int(re.findall(r"\d+", name)[0]), name) for name in names if ICEBERG_METADATA.fullmatch(name))
     if not numbered:
         raise DataError(f"{redact(root)} is not an Iceberg table, because it has no metadata file. Check the path.")
-    newest = numbered[-1][1]
-    if not is_hadoop_table(names):
-        advice = "Pass the table's name in its catalog, or the path of its current metadata file"
-        has_repeated_numbers = len({number for number, _ in numbered}) < len(numbered)
-        if has_repeated_numbers or any(map(HADOOP_METADATA.fullmatch, names)):
-            raise DataError(
-                f"A catalog manages the Iceberg table {redact(root)}, and its metadata files do not show which version "
-                f"is current. {advice}."
-            )
-        log.warning(
-            "A catalog manages the Iceberg table %s. Reading its newest metadata file, %s, which is not the current "
-            "version if the last commit failed. %s",
-            redact(root),
-            newest,
-            advice,
+    newest = posixpath.join(folder, numbered[-1][1])
+    if len(numbered) > 1 and not is_hadoop_table(names):
+        raise DataError(
+            f"A catalog manages the Iceberg table {redact(root)}, and its metadata files do not show which version is "
+            "current, because a failed commit also leaves one. Pass the table's name in its catalog, or the path of "
+            f"its current metadata file. The newest is {redact(newest)}"
         )
-    return posixpath.join(folder, newest)
+    return newest

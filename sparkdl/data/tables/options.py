@@ -67,6 +67,13 @@ SELECTS_ROWS = (
     r"|starting|ending|modified|(tag|limit|nrows)="
 )
 REPLACES_ROWS = r"[^=]*(where|branch|partition.?by|endpoint|mode=(append|ignore|static))|tag=|txn"
+# Settings that describe text files or only tune speed, so that a format without them gives the same rows.
+HARMLESS = re.compile(
+    r"(?i)(header|inferschema|sep|delimiter|quote|escape|multiline|encoding|charset|mergeschema|compression[\w-]*"
+    r"|maxrecordsperfile|optimizewrite|split-size|lookback|file-open-cost|vectorization-enabled|batch-size|locality"
+    r"|target-file-size-bytes|fanout-enabled|distribution-mode)=.*|mode=(overwrite|failfast|permissive)"
+    r"|partitionoverwritemode=dynamic"
+)
 TYPO_SIMILARITY = 0.8
 
 
@@ -115,15 +122,14 @@ def find_essential_options(options: Mapping[str, Any], *, writing: bool) -> list
 
 
 def check_unknown_options(
-    options: Mapping[str, Any], subject: str, advice: str = "", *, writing: bool = False, known: Collection[str] = ()
+    options: Mapping[str, Any], subject: str, advice: str = "", *, known: Collection[str] = ()
 ) -> None:
-    """Warn about the options that a reader or writer ignores, if the rows are the same without them.
+    """Reject the options that a reader or writer would ignore, unless they are known not to affect the rows.
 
     Args:
         options: The options that cannot be applied.
         subject: The reader or writer, as the subject of a sentence.
         advice: A further sentence for the error.
-        writing: Whether the options are a writer's.
         known: The options that do change the rows, in lower case. A name that resembles one is taken for a typo.
 
     Raises:
@@ -132,22 +138,17 @@ def check_unknown_options(
     for name in options:
         if intended := find_closest_choice(name.lower(), {*known} - {name.lower()}, cutoff=TYPO_SIMILARITY):
             reject_options([name], subject, f"Did you mean {intended!r}?")
-    reject_options(find_essential_options(options, writing=writing), subject, advice)
+    reject_options([name for name in options if not HARMLESS.fullmatch(f"{name}={options[name]}")], subject, advice)
     for name in options:
-        log.warning("%s has no option %r, which is ignored", subject, name)
+        log.warning("%s does not need the option %r", subject, name)
 
 
 def drop_unknown_table_options(
     options: Mapping[str, str], unknown: Collection[str], subject: str, advice: str = "", *, writing: bool = False
 ) -> dict[str, str]:
-    """Return a table's options without the `unknown` ones, after `check_unknown_options` has accepted those.
-
-    Storage settings and table properties are never ignored, because they may select another table.
-    """
-    essential = "|".join([*LIBRARY_OPTIONS.values(), r".+\..+", "overwrite-?schema"])
-    reject_options([name for name in unknown if re.fullmatch(essential, name, re.IGNORECASE)], subject, advice)
+    """Return a table's options without the `unknown` ones, after `check_unknown_options` has accepted those."""
     known = ["replacewhere"] if writing else SELECTORS["iceberg"]
-    check_unknown_options({name: options[name] for name in unknown}, subject, advice, writing=writing, known=known)
+    check_unknown_options({name: options[name] for name in unknown}, subject, advice, known=known)
     return {name: value for name, value in options.items() if name not in unknown}
 
 

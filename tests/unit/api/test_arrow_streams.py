@@ -5,6 +5,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.data.source.frames import convert_frame
 from sparkdl.errors import ConfigError, DataError
 from tests.support.frames import USES, compute_expected, use_classifier
 
@@ -42,11 +43,11 @@ def test_a_stream_that_fails_is_not_taken_for_a_shorter_one():
         sparkdl.fit(pa.RecordBatchReader.from_batches(batch.schema, read_batches()), "mlp", sparkdl.DataSpec("x", "y"))
 
 
-def test_a_stream_that_was_read_before_is_reported(caplog):
+def test_a_stream_that_was_read_before_is_refused():
     stream = pa.table({"x": [0.0, 1.0], "y": [0, 1]}).to_reader()
-    with pytest.raises(DataError, match="no rows"):
+    with pytest.raises(DataError, match=r"no rows left.*read_all"):
         sparkdl.fit(stream, "mlp", sparkdl.DataSpec("x", "y"), valid=stream)
-    assert caplog.text.count("read_all()") == 1
+    assert convert_frame(pa.RecordBatchReader.from_batches(stream.schema, [])).num_rows == 0
 
 
 def test_a_single_column_is_not_a_frame():

@@ -55,21 +55,21 @@ def test_a_missing_path_of_many_words_is_no_text(classifier, path, tmp_path, mon
         classifier.predict(path)
 
 
-def test_a_text_that_resembles_a_path_gets_a_warning(classifier, caplog):
-    for text in ("is 1/2 of the fee wrong?", "where is my card", "I cannot open data.csv."):
+def test_a_text_that_resembles_a_path_is_refused_only_if_it_starts_or_ends_like_one(classifier, caplog):
+    for text in ("is 1/2 of the fee wrong?", "where is my card", "I cannot open data.csv.", "I want a refund/exchange"):
         np.testing.assert_array_equal(classifier.predict(text), classifier.predict([text]))
     assert not caplog.text
-    assert len(classifier.predict("exports/Customer feedback March 2024")) == 1
-    assert "in a list" in caplog.text
+    for path in ("exports/Customer feedback March 2024", "Customer feedback March 2024.cvs"):
+        with pytest.raises(DataError, match=r"pass \['.*Customer"):
+            classifier.predict(path)
+        assert len(classifier.predict([path])) == 1
 
 
-def test_a_list_of_two_strings_for_a_model_of_pairs_gets_a_warning(caplog):
+def test_a_list_of_two_strings_for_a_model_of_pairs_is_one_pair():
     rows = texts_and_topics()
     model = sparkdl.fit(rows.assign(title=rows["text"][::-1].to_numpy()), label="topic", **QUIET)
     expected = model.predict(("my card", "the fee"))
-    assert "one pair" not in caplog.text
     np.testing.assert_array_equal(model.predict(["my card", "the fee"]), expected)
-    assert "one pair of 'text' and 'title'" in caplog.text
 
 
 @pytest.mark.parametrize(

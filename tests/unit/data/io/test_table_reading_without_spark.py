@@ -83,14 +83,10 @@ def test_storage_options_also_serve_to_identify_the_table(monkeypatch):
 
 
 @pytest.mark.long
-def test_folder_of_a_managed_iceberg_table_is_read_unless_it_is_ambiguous(iceberg, tmp_path, caplog):
-    assert read(tmp_path / "db/t") == [2, 3, 4]
-    assert "A catalog manages" in caplog.text
-    newest = Path(iceberg.metadata_location.removeprefix("file://"))
-    shutil.copy(newest, newest.with_name(f"{newest.name[:6]}failed-commit.metadata.json"))
-    with pytest.raises(DataError, match="which version is current"):
+def test_folder_of_a_managed_iceberg_table_is_refused_with_its_newest_metadata_file(iceberg, tmp_path):
+    with pytest.raises(DataError, match="which version is current") as error:
         read(tmp_path / "db/t")
-    assert read(newest) == [2, 3, 4]
+    assert read(Path(str(error.value).rpartition("The newest is ")[2])) == [2, 3, 4]
 
 
 @pytest.mark.parametrize("name", ["v10.metadata.json", "v10.gz.metadata.json", "v10.metadata.json.gz"])
