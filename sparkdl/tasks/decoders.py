@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, ClassVar
 
@@ -147,6 +147,13 @@ class Decoder(ABC):
 
     def for_rows(self, rows: pa.RecordBatch) -> Decoder:
         """Return the decoder for the predictions of these input rows.
+
+        :meta private:
+        """
+        return self
+
+    def with_predictor(self, predict: Callable[[pa.RecordBatch], Array]) -> Decoder:
+        """Return a decoder that may call `predict` to score further rows, such as the windows of a long list.
 
         :meta private:
         """

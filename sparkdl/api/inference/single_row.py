@@ -118,7 +118,7 @@ class RawColumnValueEncoder:
         if values := self._feature.list_frequent_values(MAX_CACHED // 2):
             codes = self.encode_batch(values).tolist()
             self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
-        if self._has_companion or getattr(self._feature.column.kind, "guesses_unit", False):
+        if self._has_companion or getattr(self._feature.column.kind, "checks_unit", False):
             return self._encode_value_with_cache
         return self._feature.build_value_encoder(self._encode_value_with_cache, self._info.spec.missing)
 

@@ -19,6 +19,7 @@ from pyspark.sql import types as T
 
 from sparkdl._base.spark_settings import read_setting
 from sparkdl._base.typing import Shape
+from sparkdl.api.inference.executor_warnings import create_relay, relay_warnings
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
@@ -40,6 +41,7 @@ from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_colum
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.parallelism import is_long_scoring_job
 from sparkdl.data.spark.scoring_tasks import split_for_scoring
+from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, fuse_for_inference
 from sparkdl.nn.transforms.quantize import count_quantizable_madds
@@ -175,11 +177,13 @@ def create_scoring_udf(
     broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data), owner=scorer.params)
     outputs = scorer.outputs
     split = _enable_batch_splitting_for_large_outputs(spark, scorer)
+    relay = create_relay(spark) if isinstance(scorer.data.preprocess, TableEncoder) else None
 
     def score_argument_batches(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
         batches = itertools.starmap(to_batch, arguments)
-        for scored in replace(_load_broadcast_scorer(broadcast), outputs=outputs).score_batches(batches, split):
-            yield scored if output is None else scored.field(output)
+        with relay_warnings(relay):
+            for scored in replace(_load_broadcast_scorer(broadcast), outputs=outputs).score_batches(batches, split):
+                yield scored if output is None else scored.field(output)
         exclude_modules_from_gc()
 
     return create_udf(score_argument_batches, scorer.schema if output is None else scorer.schema[output].dataType)

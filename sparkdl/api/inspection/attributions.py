@@ -221,9 +221,9 @@ def _encode_values(info: DataInfo, encoder: TableEncoder, row: list[Any]) -> Arr
 
 
 def _declare_unit(feature: Feature) -> Feature:
-    """Let a column take its typical value, which is a plain number, without a warning."""
+    """Let a column take its typical value, which is a plain number."""
     kind = feature.column.kind
-    if not (isinstance(kind, Number) and kind.guesses_unit):
+    if not (isinstance(kind, Number) and kind.checks_unit):
         return feature
-    declared = replace(kind, markers=tuple(marker for marker in kind.markers if marker != ANY_WORD))
+    declared = replace(kind, markers=tuple(marker for marker in kind.markers if marker != ANY_WORD), needs_unit=False)
     return replace(feature, column=replace(feature.column, kind=declared))

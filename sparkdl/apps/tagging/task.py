@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -123,6 +123,7 @@ class StepDecoder(Decoder):
 
     data: DataInfo = field(kw_only=True)
     rows: pa.Array | None = field(default=None, kw_only=True)
+    predict: Callable[[pa.RecordBatch], Array] | None = field(default=None, kw_only=True)
 
     @property
     def _text_kind(self) -> TaggedText | None:
@@ -131,6 +132,9 @@ class StepDecoder(Decoder):
 
     def for_rows(self, rows: pa.RecordBatch) -> Decoder:
         return replace(self, rows=get_decoded_column(rows, self.data.spec.features[0]))
+
+    def with_predictor(self, predict: Callable[[pa.RecordBatch], Array]) -> Decoder:
+        return replace(self, predict=predict)
 
     def limit_rows(self, count: int) -> int:
         if self.rows is None or self._text_kind is None:
@@ -163,13 +167,28 @@ class StepDecoder(Decoder):
         return np.fromiter(self._iter_spans(y) if is_raw_text else self._iter_tags(y), object, len(y))
 
     def _iter_tags(self, y: Array) -> Iterator[list[Any]]:
-        """Yield each row's tags, with None for the steps beyond the network's maximum length."""
+        """Yield each row's tags. A row with more steps than the network is scored in windows."""
         lengths = (~np.isnan(y[..., 0])).sum(axis=1)
         if self.rows is not None and is_list(self.rows.type):
             lengths = measure_lists(self.rows)
-        for tags, length in zip(np.array(self.data.classes)[y.argmax(axis=2)].tolist(), lengths, strict=True):
+        classes = np.array(self.data.classes)
+        for i, (tags, length) in enumerate(zip(classes[y.argmax(axis=2)].tolist(), lengths, strict=True)):
+            if length > len(tags) and self._text_kind is None:
+                yield classes[self._score_windows(i, len(tags)).argmax(axis=1)].tolist()
+                continue
             cut = [None] * (length - len(tags))
-            yield cut + tags[max(len(tags) - length, 0) :] if self.data.spec.pad else tags[:length] + cut
+            yield tags[len(tags) - length :] if self.data.spec.pad else tags[:length] + cut
+
+    def _score_windows(self, row: int, width: int) -> Array:
+        """Return the probabilities (T, K) of a long row, from windows of `width` steps. The last two may overlap."""
+        assert self.rows is not None
+        assert self.predict is not None
+        steps = self.rows[row].values
+        starts = np.minimum(np.arange(0, len(steps), width), len(steps) - width)
+        windows = steps.take((starts[:, None] + np.arange(width)).ravel())
+        lists = pa.ListArray.from_arrays(width * np.arange(len(starts) + 1), windows)
+        y = self.predict(pa.record_batch([lists], [self.data.spec.features[0]]))
+        return np.concatenate([*y[:-1], y[-1, -len(steps) % width :]])
 
     def _iter_spans(self, y: Array) -> Iterator[list[dict[str, Any]]]:
         """Yield each text's entities. The score is the mean probability of an entity's tags."""

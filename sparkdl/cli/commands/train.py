@@ -176,6 +176,8 @@ def _describe_overrides(
     if not model.get("weights"):
         return given, None
     stored = read_stored_spec(str(model["weights"]))
+    if stored is not None:
+        given = given._replace(stored_features=stored.features, stored_images=[*stored.columns])
     if stored is None or not stored.reading.reads_contents:
         return given._replace(reads_contents=False), stored
     if not stored.reading.reviews_guesses and stored.label == draft.data.spec.label:

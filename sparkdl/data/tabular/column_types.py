@@ -51,7 +51,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
     optional = "format", "markers", "unit", "period", "amounts", "numbers", "head", "joined", "lora_rank"
-    for key in (*optional, "_reads_whole_text", "_default_words"):
+    for key in (*optional, "needs_unit", "keeps_last", "_reads_whole_text", "_default_words"):
         if key in values and not values[key]:
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":

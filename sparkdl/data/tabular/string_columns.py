@@ -6,6 +6,7 @@ neither the order of the rows nor their division into tasks, as far as the decis
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -34,6 +35,7 @@ from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.base import Kind
 from sparkdl.data.tabular.kinds.numeric import Number
 from sparkdl.data.tabular.kinds.times import Time
+from sparkdl.errors import DataError
 
 FORMATS = (*formats.NUMBER_FORMATS, *formats.TIME_FORMATS)
 MAX_CODES = 20  # up to this many different integers are a category
@@ -248,15 +250,15 @@ def choose_amounts(name: str, sample: pa.Array, missing: Sequence[str], findings
     return best if has_affixes and counts[best] > MIN_UNIT_SHARE * len(texts.unique()) else ""
 
 
-def list_clock_warnings(name: str, findings: Findings, kind: Number) -> Iterator[str]:
-    """Yield a warning if the values leave open what a clock of two fields means beside those of three."""
+def check_clocks(name: str, findings: Findings) -> None:
+    """Raise DataError if the values leave open what a clock of two fields means beside those of three."""
     short, long = (_list_arguments(findings, key) for key in CLOCKS)
     most = max(map(int, short), default=0)
     if short and long and (most > max(map(int, long))) != (most > MAX_CLOCK_HOURS):  # the two signs of minutes disagree
-        meaning, other = ("hours and minutes", "s") if kind.unit == "h" else ("minutes and seconds", "h")
-        yield (
-            f'column {name!r} has times with two and with three fields, and "12:10" is read as {meaning}. If that is '
-            f'wrong, set the kind to "number" and unit to "{other}" in data.columns.'
+        minutes, hours = (json.dumps({name: {"kind": "number", "unit": unit}}) for unit in "sh")
+        raise DataError(
+            f'Column {name!r} has times with two and with three fields. If "12:10" means minutes and seconds, set '
+            f"data.columns to {minutes}. If it means hours and minutes, set it to {hours}."
         )
 
 

@@ -12,33 +12,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._base.typing import Array
-from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
-from sparkdl.data.io.values import MONTHS
 from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.categories import Category
 from sparkdl.data.tabular.stats import TableStats
-from sparkdl.data.tabular.string_columns import CODE, MAX_CODES
 from sparkdl.data.tabular.vocabulary import ValueCounts
 
 log = logging.getLogger(__name__)
 
-MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*"
-DATES = (
-    r"\d{4}[-/.]\d\d?[-/.]\d\d?",
-    r"\d\d?[-/.]\d\d?[-/.]\d{4}",
-    r"\d\d?[-/]\d\d?[-/]\d\d",
-    r"[0-3]\d\.[01]\d\.\d\d",
-    rf"(\d\d?[-/ ]{MONTH}|{MONTH}[-/ ]\d\d?,?)[-/ ]\d\d(\d\d)?",
-)
-DATE = rf"^({'|'.join(DATES)})([T ]|$)"
 DATE_NAME = re.compile(r"(?i)(?<!up)(?<!candi)(?<!vali)(?<!man)date")
-DOTTED_CODE = r"^\d+(\.\d+){2,}$"  # versions and IP addresses
-FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
 SERIAL_DATES = (25_569, 60_000)  # 1970 to 2064, as spreadsheets count days
 MIN_SHARE = 0.9  # of the rows that must match for a warning
-MAX_MARKERS = 3  # with more distinct non-numbers, a column probably holds codes
 MIN_ID_ROWS = 100  # in fewer rows, all values may differ by chance
 MIN_EMPTY_ROWS = 20  # in fewer rows, a feature may be missing by chance
 
@@ -52,7 +36,6 @@ def find_suspicious_columns(
     """
     numeric = (column.name for column in columns if column.kind.statistic == "joint")
     samples = dict(zip(numeric, stats.sample.feature_matrix.T, strict=True))
-    ambiguous = {column.origin for column in columns}
     for column in columns:
         if column.origin:
             continue
@@ -65,9 +48,7 @@ def find_suspicious_columns(
         elif name in declared:
             continue
         elif counts is not None:
-            is_plain_text = column.source == "text" and name not in ambiguous
-            warning = _build_string_type_warning(name, counts) if is_plain_text else None
-            if warning := warning or _build_identifier_warning(column, counts, present):
+            if warning := _build_identifier_warning(column, counts, present):
                 yield warning
         elif name in samples and DATE_NAME.search(name) and not _is_outside_range(samples[name], *SERIAL_DATES):
             yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
@@ -110,46 +91,6 @@ def _build_pruning_warning(column: TableColumn, counter: ValueCounts, kept: pa.T
     )
 
 
-def _holds_codes(name: str, counts: pa.Table) -> bool:
-    """Return whether strings that look like numbers are identifiers, postal codes or a few levels."""
-    if IDENTIFIER_NAME.search(name) or _compute_regex_match_fraction(counts, CODE):
-        return True
-    return len(counts) <= MAX_CODES and not _compute_regex_match_fraction(counts, r"\d[^\w]|[^\w-]\d")
-
-
-def _build_string_type_warning(name: str, counts: pa.Table) -> str | None:
-    """Describe a string column that is treated as a category although it holds numbers or dates."""
-    values = counts["value"]
-    start = f"column {name!r} is text and is treated as a category, but"
-    # Compiling the Unicode classes of FORMATTED_NUMBER takes milliseconds, so rule out most columns first.
-    if _compute_regex_match_fraction(counts, r"\d") < MIN_SHARE:
-        return None
-    if _compute_regex_match_fraction(counts, DATE) >= MIN_SHARE:
-        return (
-            f"{start} holds dates, such as {values[0].as_py()!r}. If their format is ambiguous, mixed or unknown, "
-            'set its kind to "time" in data.columns, with a format such as "dd/MM/yyyy" or "MM-dd-yy".'
-        )
-    if _holds_codes(name, counts):
-        return None
-    if (share := _compute_regex_match_fraction(counts, NUMBER)) >= MIN_SHARE:
-        words = values.filter(pc.invert(pc.match_substring_regex(values, NUMBER))).to_pylist()
-        examples = ", ".join(repr(word[:40]) for word in words[:MAX_MARKERS])
-        fix = f", and correct {examples} or add it to data.missing" if words else ""
-        if len(words) > MAX_MARKERS and not _compute_regex_match_fraction(counts, r"^-?\d+\.\d+$"):
-            return None
-        percent = min(round(100 * share), 99 if words else 100)
-        return f'{start} {percent}% of its values are numbers. Set its kind to "number" in data.columns{fix}.'
-    if _compute_regex_match_fraction(counts, WITH_COMMA) >= MIN_SHARE:
-        return (
-            f"{start} holds numbers with a decimal comma or thousands separators. In data.columns, set its kind to "
-            '"number", and decimal to "," as in 1.234,5 or format to "decimal-point" as in 1,234.5.'
-        )
-    is_dotted = _compute_regex_match_fraction(counts, DOTTED_CODE) >= MIN_SHARE
-    if not is_dotted and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
-        return f"{start} holds numbers with units or separators, such as {values[0].as_py()!r}. Remove those."
-    return None
-
-
 def _build_identifier_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:
     name = column.name
     values = counts["value"]
@@ -160,9 +101,3 @@ def _build_identifier_warning(column: TableColumn, counts: pa.Table, non_null_ro
             'free text, set its kind to "text" in data.columns.'
         )
     return None
-
-
-def _compute_regex_match_fraction(counts: pa.Table, pattern: str) -> float:
-    """Return the fraction of rows whose value matches a regular expression."""
-    matched = counts.filter(pc.match_substring_regex(counts["value"], pattern))
-    return (pc.sum(matched["count"]).as_py() or 0) / max(pc.sum(counts["count"]).as_py() or 0, 1)

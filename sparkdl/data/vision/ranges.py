@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
 import numpy as np
@@ -12,13 +11,12 @@ from sparkdl._base.limits import explain_memory_error
 from sparkdl._base.typing import Array
 from sparkdl.data.stats.invalid_rows import CLIPPED, UNSCALED, InvalidRowCollector
 
-log = logging.getLogger(__name__)
-
 USUAL_MAXIMA = (1, 255, 1023, 4095, 16383, 65535)
 MARGIN = 1 / 4  # of the sample's span, on each side, for the images outside the sample
 MARKER_GAP = 8  # spans of all other values, beyond which an extreme value marks a missing or saturated pixel
 SAMPLE_PIXELS = 4096  # of each image
 MIN_LEVELS = 8  # of 256, that most pixels should span
+OUTLIER_GAP = 2  # spans of most pixels, beyond which the others are clipped if they would erase the contrast
 
 
 def choose_pixel_range(images: Iterable[Array]) -> PixelRange | None:
@@ -33,7 +31,8 @@ def choose_pixel_range(images: Iterable[Array]) -> PixelRange | None:
     low, high = _drop_markers(levels)
     first, last = np.quantile(values, (0.01, 0.99))
     if 0 < 256 * (last - first) < MIN_LEVELS * (high - low):
-        log.warning("most pixels span only %g to %g, and lose contrast in 8 bits. See data.pixel_range", first, last)
+        reach = OUTLIER_GAP * float(last - first)
+        low, high = max(low, float(first) - reach), min(high, float(last) + reach)
     for top in USUAL_MAXIMA:
         if low >= 0 and high <= top <= 2 * (high - low):
             return 0.0, float(top)

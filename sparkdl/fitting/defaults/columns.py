@@ -22,6 +22,7 @@ class Inference(NamedTuple):
         has_monitored_metric: Whether anything needs validation rows.
         adds_statistics: Whether a new model gets target statistics where they help.
         reads_units: Whether a new model also finds amounts, durations, times of day and periods.
+        embeds_integers: Whether all integers may be codes, as the fields of a click model are.
     """
 
     detects_text: bool = False
@@ -31,6 +32,7 @@ class Inference(NamedTuple):
     has_monitored_metric: bool = True
     adds_statistics: bool = False
     reads_units: bool = False
+    embeds_integers: bool = False
 
 
 def limit_inference(supported: Inference, given: DataSpec) -> Inference:

@@ -12,10 +12,10 @@ from sparkdl._base.limits import MAX_LIST_LENGTH
 from sparkdl._base.typing import Shape
 from sparkdl.data import Categories, DataInfo, Words
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import TAGGING, DataSpec
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError
-from sparkdl.fitting.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST
+from sparkdl.fitting.guesses.kinds import LONG_ROW_RATIO, SHORT_LIST, holds_history
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
@@ -52,7 +52,9 @@ def describe_lists(
         return replace(spec, columns={spec.features[0]: Words(length=min(1 << (longest - 1).bit_length(), MAX_WORDS))})
     if is_open and depth == 1 and (lists := (column := profile()).lists) and lists.is_discrete and not lists.is_signal:
         longest = max(_measure_lengths(measure, column)[1], 2)
-        return replace(spec, columns={spec.features[0]: Categories(length=longest, padding=lists.padding)})
+        keeps_last = holds_history(column.name, lists, spec.task_name == TAGGING)
+        items = Categories(length=longest, padding=lists.padding, keeps_last=keeps_last)
+        return replace(spec, columns={spec.features[0]: items})
     if not depth:
         return None
     if not is_number(element) or spec.image != "none":

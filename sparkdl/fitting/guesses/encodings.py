@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -24,23 +25,25 @@ from sparkdl.data.tabular.kinds.numeric import ANY_WORD
 from sparkdl.data.tabular.string_columns import (
     Findings,
     apply_unit,
+    check_clocks,
     choose_amounts,
     choose_kind,
     choose_unit,
     has_ambiguous_commas,
     holds_numeric_codes,
     holds_padded_integers,
-    list_clock_warnings,
     list_number_warnings,
     may_hold_numbers_or_times,
 )
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.fitting.defaults.columns import Inference
+from sparkdl.fitting.guesses.misread import reread_strings
 from sparkdl.fitting.guesses.profile import DENSITY_ROWS, measure_word_vectors
 
 log = logging.getLogger(__name__)
 
+SCALING_UNIT = re.compile("[%‰]|^\\W?[kKMB]$")  # without which a number has another size
 INFERRED = SettingSource("inferred from the rows", __name__)
 
 
@@ -114,6 +117,8 @@ def infer_column_kinds(
     guessed = set(kinds)
     if marks_ambiguous:
         guessed.update(f.name for f in fields if f.name in possible_codes)
+    if marks_ambiguous and inference.embeds_integers:
+        guessed.update(f.name for f in fields if pa.types.is_integer(f.type))
     if is_numeric and spec.numbers is None and (guessed or any(map(holds_integer_categories, fields))):
         # `numbers` makes the features a table instead of an array, and standardizes the other columns.
         spec = replace(spec, numbers=Number(), standardize=False)
@@ -152,12 +157,12 @@ def _guess_string_kinds(
             given = numbers.markers if numbers else ()
             kept = [word for word in kind.markers if word in given or findings["word", word] >= spec.min_stored_rows]
             if is_lenient or len(kept) < len(kind.markers):
-                kind = replace(kind, markers=(*kept, ANY_WORD))
+                kind = replace(kind, markers=(*kept, ANY_WORD), needs_unit=bool(SCALING_UNIT.search(kind.unit)))
         if kind is not None and not are_codes:
             yield name, kind
             if isinstance(kind, Number):
-                number_warnings = list_number_warnings(name, findings, numbers, marks_ambiguous)
-                for warning in (*number_warnings, *list_clock_warnings(name, findings, kind)):
+                check_clocks(name, findings)
+                for warning in list_number_warnings(name, findings, numbers, marks_ambiguous):
                     log.warning("%s", warning)
         elif reads_units and (mixed := _guess_amounts(spec, name, values, findings, numbers, marks_ambiguous)):
             yield name, mixed
@@ -168,18 +173,24 @@ def _guess_string_kinds(
 def _guess_amounts(
     spec: DataSpec, name: str, sample: pa.Array, findings: Findings, numbers: Number | None, marks_ambiguous: bool
 ) -> Category | None:
-    """Return the kind that also reads a category's number and affix, if it has them. Warn if the model cannot."""
+    """Return the kind that also reads a category's number and affix, if it has them and the model can."""
     preferred = (numbers.format if numbers else "") or "decimal-point"
     number_format: Any = choose_amounts(name, sample, spec.missing, findings, preferred)
     if not number_format or detect_text_or_sparse_vector(pa.chunked_array([sample]), spec.missing):
         return None
-    if marks_ambiguous and spec.reading.splits_amounts:
-        return Category(amounts=number_format)
-    if not may_hold_numbers_or_times(name, sample, spec.missing):  # those get their own number or warning
-        log.warning(
-            "column %r has numbers with different units, and is treated as a category. Convert them to one unit", name
-        )
-    return None
+    return Category(amounts=number_format) if marks_ambiguous and spec.reading.splits_amounts else None
+
+
+def reread_categories(spec: DataSpec, sample: ColumnSample, inference: Inference) -> DataSpec:
+    """Return `spec` with kinds for the remaining strings that are dates or amounts. See `reread_strings`."""
+    strings, _ = list_strings_and_ids(list_open_fields(spec, sample.fields) or ())
+    adapts = inference.infers_kinds
+    reads_twice = adapts and inference.marks_ambiguous
+    for name in (name for name in strings if name not in spec.ambiguous):
+        if kind := reread_strings(name, sample.values[name], spec.missing, adapts=adapts, reads_twice=reads_twice):
+            spec = replace(spec, columns={**spec.columns, name: kind}, lenient=tuple(sorted({*spec.lenient, name})))
+            spec = replace(spec, ambiguous=(*spec.ambiguous, name)) if isinstance(kind, Category) else spec
+    return spec
 
 
 def _describe_periods(frequency: str) -> Time:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -19,10 +20,11 @@ from sparkdl.data.conventions.chats import (
     SYSTEM_NAMES,
     advise_on_preference_pairs,
 )
-from sparkdl.data.io.arrow import is_list, is_text
+from sparkdl.data.io.arrow import is_binary_type, is_list, is_text
 from sparkdl.data.spec import GENERATION, SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.data.tabular.kinds.chat import holds_messages
+from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.fitting.guesses.kinds import SHORT_LIST, choose_kind, explain_unusable
 from sparkdl.fitting.guesses.profile import ColumnProfile
@@ -39,10 +41,9 @@ SECOND_TEXT = re.compile(
     "(?i)(passage|article|context|paragraph|doc(ument)?|evidence|sentence|candidate|positive)(_?text)?"
 )
 MAX_CATEGORIES = 20
-UNSUPPORTED_COLUMNS = {  # beside chats
-    **dict.fromkeys(("label", "kto_tag"), "preference labels are not supported, so every answer is learned"),
-    **dict.fromkeys(("image", "images", "audios", "videos"), "images, audio and video are not supported"),
-}
+RATINGS, MEDIA = ("label", "kto_tag"), ("image", "images", "audios", "videos")  # beside chats
+SUBJECT_NAME = re.compile(r"(?i)(user|subject|patient|participant|session|trial|recording|sample|series|device)s?")
+MIN_LOST_ROWS = 20  # with fewer values, a model could learn nothing from a column
 TOKENIZER_OUTPUTS = ("attention_mask", "token_type_ids", "special_tokens_mask")
 
 
@@ -80,20 +81,32 @@ def select_features(
         is_alone |= main is not None
         columns.sort(key=lambda column: column.name != main)
     features: Kinds = {}
+    lost: list[ColumnProfile] = []
     for column in (column for column in columns if column.name not in skipped):
         kind = {"kind": "chat"} if given.task == GENERATION else choose_kind(column, given, is_alone)
         if kind is None and given.features and not given.checks_types:
             kind = {"kind": "other"}
         if reason := explain_unusable(column, kind, given.unlabeled_task):
             skipped[column.name] = reason
+            lost += [column] if kind is None and _is_lost(column, given) else []
         else:
             features[column.name] = kind or {}
+    if informative := {name: kind for name, kind in features.items() if name not in given.row_ids}:
+        skipped |= {name: "it identifies rows" for name in features if name not in informative}
+        features = informative
     for column in (column for column in columns if column.name in skipped):
         title = f"{column.name!r} ({column.type})"
         if given.features:
             raise DataError(f"Column {title} cannot be a feature: {skipped[column.name]}. Remove it from the features.")
         warnings.append(f"column {title} is not used: {skipped[column.name]}")
     _check_features(columns, features, data, given)
+    if lost:
+        first = lost[0]
+        alone = f" To train on it alone, set features={json.dumps([first.name])}." if first.shape else ""
+        raise DataError(
+            f"Column {first.name!r} ({first.type}) cannot be a feature: {skipped[first.name]}.{alone} "
+            f"To train without it, {_advise_excluding([*given.exclude, *(column.name for column in lost)])}."
+        )
     warnings += [
         f"column {name!r} is read as token ids that are padded with {kind['padding']}. If it holds amounts, set "
         f"data.shape to [{kind['length']}]"
@@ -103,12 +116,22 @@ def select_features(
     return features, skipped, tuple(warnings)
 
 
+def _is_lost(column: ColumnProfile, given: Selection) -> bool:
+    """Return whether leaving out a column without a kind loses information. Plain bytes have no other reading."""
+    is_expected = given.reads_table and given.reads_contents and not given.stored_features
+    return is_expected and column.filled_rows >= MIN_LOST_ROWS and not is_binary_type(column.type)
+
+
+def _advise_excluding(names: Sequence[str]) -> str:
+    return f"set exclude={json.dumps(names)} or --exclude {','.join(names)}"
+
+
 def _resolve_files(
     columns: Sequence[ColumnProfile], given: Selection
 ) -> tuple[list[ColumnProfile], dict[str, str], list[str]]:
     """Decide which path columns are read as images. Return the profiles, the reasons for skipping, and warnings.
 
-    In a table with other features, paths stay strings unless the user lists them, so that training needs no files.
+    Beside other features, image ids that repeat stay categories, such as the film of a rating.
     """
     forms = "image paths", "image ids", "file names"
     paths, ids, names = ([c.name for c in columns if c.holds == form] for form in forms)
@@ -118,24 +141,15 @@ def _resolve_files(
     has_features = any(not column.is_row_id and column.name not in paths + ids + names for column in columns)
     if given.takes_images or not has_features:
         images = paths or ids
-        if not paths and len(ids) > 1:
-            raise DataError(
-                f"One column must name the images; got {format_names(ids)}. Choose it with features= or --features."
-            )
+    elif given.stored_features or not given.reads_table or given.unlabeled_task:
+        images = [name for name in paths + ids if name in given.stored_images or (name in paths and given.features)]
     else:
-        images = paths if given.features else []
-        warnings += [
-            f"column {name!r} names images, but is read as strings because there are other features. To train on the "
-            "images too, list all features in --features, or in Python in features="
-            for name in paths
-            if not given.features
-        ]
-        warnings += [
-            f"column {name!r} names images, which are not read because there are other features. To train on the "
-            'images, make it the only feature, or give it the kind "image" in data.columns'
-            for name in ids
-            if not given.has_columns
-        ]
+        distinct = [column.name for column in columns if column.name in ids and column.is_distinct]
+        images = [name for name in paths or distinct if name not in given.declared]
+    if not paths and len(images) > 1:
+        raise DataError(
+            f"One column must name the images; got {format_names(ids)}. Choose it with features= or --features."
+        )
     return [replace(column, holds="images") if column.name in images else column for column in columns], {}, warnings
 
 
@@ -159,7 +173,10 @@ def _find_main_input(
     has_nested = any(column.lists and column.lists.depth > 1 for column in columns)
     keys = {column.name for column in columns if column.is_key and (has_nested or _names_rows(column))}
     if has_nested and len(columns) == 2:  # a key repeats if the rows do, or if a subject has several recordings
-        keys |= {column.name for column in columns if pa.types.is_integer(column.type) or column.kind == "category"}
+        names = (column.name for column in columns if pa.types.is_integer(column.type) or column.kind == "category")
+        keys |= {name for name in names if SUBJECT_NAME.fullmatch(name) or not given.reads_table}
+    if has_nested:
+        keys |= {column.name for column in columns if given.was_left_out(column.name) and not column.lists}
     others = [column for column in columns if column.name not in keys and column.holds != "other"]
     if given.takes_images and images:
         reason = f"{given.network or given.task or 'the network'} reads only images"
@@ -167,8 +184,9 @@ def _find_main_input(
     if given.task == GENERATION:
         prompts = _find_prompts(columns, label)
         reason = f"the model reads {format_names(prompts)}"
-        unread = [column.name for column in columns if column.name not in prompts]
-        return prompts[0], {name: UNSUPPORTED_COLUMNS.get(name, reason) for name in unread}
+        unread = [column for column in columns if column.name not in prompts]
+        _check_columns_beside_chats(unread, given)
+        return prompts[0], {column.name: reason for column in unread}
     if given.modality == "text" and not given.tagged:
         texts = _find_texts(columns, given)
         reason = f"{given.network} reads {format_names(texts)}. To choose one text or a pair, list the features"
@@ -189,6 +207,20 @@ def _find_main_input(
     else:
         return None, _find_keys_of_lists(columns, given)
     return main, {column.name: reason for column in columns if column.name != main and column.holds != "other"}
+
+
+def _check_columns_beside_chats(columns: Sequence[ColumnProfile], given: Selection) -> None:
+    """Raise DataError if a column rates the answers, or holds the media that the chats are about."""
+    for column in () if given.stored_features else columns:
+        advice = _advise_excluding([*given.exclude, column.name])
+        is_rating = pa.types.is_boolean(column.type) or column.distinct_values == 2
+        if column.name in RATINGS and is_rating:
+            raise DataError(
+                f"A language model learns every answer, but column {column.name!r} seems to mark some as rejected. "
+                f"Keep only the rows with good answers, and {advice}."
+            )
+        if column.name in MEDIA and column.filled_rows and unnest(column.type)[1] != pa.null():
+            raise DataError(f"A language model reads no media; got column {column.name!r}. To ignore it, {advice}.")
 
 
 def _find_keys_of_lists(columns: Sequence[ColumnProfile], given: Selection) -> dict[str, str]:

@@ -29,6 +29,7 @@ from sparkdl.fitting.guesses.labels import MAX_TEXT_LABELS, infer_task
 from sparkdl.fitting.guesses.look_alikes import review_integer_lists
 from sparkdl.fitting.guesses.profile import ColumnProfile, profile_columns
 from sparkdl.fitting.guesses.reading import sample_and_profile
+from sparkdl.fitting.guesses.row_ids import is_row_id
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.tasks import Task
 
@@ -52,6 +53,9 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     has_images = any(column.holds in ("images", "image paths", "image ids") for column in columns)
     given = detect_task(sample, spec, names, given, has_images=has_images, path=path)
     columns = list(order_texts(columns, list(source.get_file_formats()), given))
+    if given.reads_table and not given.features and len(columns) > 1:
+        open_columns = (each for each in columns if each.name not in (*given.declared, *given.stored_features))
+        given = given._replace(row_ids=[c.name for c in open_columns if is_row_id(c, sample[c.name], source)])
     task = None
     if given.label_kind is None and given.unlabeled_task is None:
         task = _infer_task(source, sample, spec, given)
@@ -86,7 +90,8 @@ def _review_lists(
         sample = read_rows(names)
         return [sample[each] for each in names if each in sample.column_names]
 
-    return [review_integer_lists(each, partial(read_column, each.name), len(columns) == 1) for each in columns]
+    may_refuse = not (given.stored_features or given.unlabeled_task)
+    return [review_integer_lists(c, partial(read_column, c.name), len(columns) == 1, may_refuse) for c in columns]
 
 
 def _report(config: InferredConfig) -> InferredConfig:

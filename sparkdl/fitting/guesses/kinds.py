@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
+import re
 from typing import Any
 
 import pyarrow as pa
 
 from sparkdl.data.io.arrow import is_list, is_text
 from sparkdl.data.stats.input_profile import is_image_shape
-from sparkdl.fitting.guesses.lists import ListProfile
+from sparkdl.fitting.guesses.lists import TOKEN_NAME, ListProfile
 from sparkdl.fitting.guesses.profile import ColumnProfile
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.tasks import Task
@@ -18,6 +20,7 @@ SHORT_LIST = 200  # items that a table reads of any list
 MAX_TABLE_LIST = 5000
 LONG_ROW_RATIO = 10  # to the usual length, beyond which a list must not set the cost of all rows
 MIN_IMAGE_SIDE = 8
+WORDS_NAME = re.compile(r"(?i)(.*[_ .])?(words|text|sentence)")
 
 
 def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict[str, Any] | None:
@@ -30,7 +33,16 @@ def choose_kind(column: ColumnProfile, given: Selection, is_alone: bool) -> dict
         return None if column.kind is None else {"kind": column.kind}
     if column.lists.depth == 1:
         return _choose_list_kind(column, column.lists, given, is_alone)
-    return {"kind": _name_nested_kind(column, given), "shape": column.shape} if is_alone else None
+    if is_alone:
+        return {"kind": _name_nested_kind(column, given), "shape": column.shape}
+    size = math.prod(column.shape)
+    is_flattened = given.reads_table and not column.lists.varies and not given.was_left_out(column.name)
+    return {"kind": "sequence", "length": size} if is_flattened and column.shape and size <= MAX_TABLE_LIST else None
+
+
+def holds_history(name: str, lists: ListProfile, is_tagged: bool) -> bool:
+    """Return whether lists of categories are histories, whose latest items matter most, and not the tokens of texts."""
+    return lists.padding is None and not (is_tagged or TOKEN_NAME.fullmatch(name) or WORDS_NAME.fullmatch(name))
 
 
 def _name_nested_kind(column: ColumnProfile, given: Selection) -> str:
@@ -56,7 +68,8 @@ def _choose_list_kind(column: ColumnProfile, lists: ListProfile, given: Selectio
         return {"kind": "sequence", "length": length}
     if reads_contents and is_alone and lists.padding is not None:
         return {"kind": "categories", "length": length, "padding": lists.padding}
-    return {"kind": "categories", "length": length}
+    options = {"keeps_last": True} if holds_history(column.name, lists, bool(given.tagged)) else {}
+    return {"kind": "categories", "length": length, **options}
 
 
 def explain_unusable(column: ColumnProfile, kind: dict[str, Any] | None, task: Task | None) -> str | None:
@@ -71,7 +84,7 @@ def explain_unusable(column: ColumnProfile, kind: dict[str, Any] | None, task: T
     if column.type == pa.null():
         return "all its values are missing"
     if column.shape:
-        return "an array is used if it is the only feature. To train on it, name it alone in features= or --features"
+        return "such an array must be the only feature"
     if pa.types.is_struct(column.type):
         return "its type is not supported, but its fields can be listed as features, as in column.field"
     if is_list(column.type) and pa.types.is_struct(column.type.value_type):

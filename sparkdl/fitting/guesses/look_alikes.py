@@ -6,6 +6,7 @@ warning then names the setting that selects the other interpretation.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import re
@@ -23,6 +24,7 @@ import pyarrow.compute as pc
 from sparkdl.data.conventions.tagged_words import ENTITY_TAG, NOUN_TAGS
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.text_labels import find_label_unit, split_tags
+from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.kinds import SHORT_LIST
 from sparkdl.fitting.guesses.lists import MAX_SPREAD, TOKEN_NAME
 from sparkdl.fitting.guesses.probes import probe_readings
@@ -54,12 +56,12 @@ ROUND_PRICE = re.compile(r"[059]$")
 
 
 def review_integer_lists(
-    column: ColumnProfile, read_rows: Callable[[], Sequence[pa.ChunkedArray]], is_alone: bool
+    column: ColumnProfile, read_rows: Callable[[], Sequence[pa.ChunkedArray]], is_alone: bool, may_refuse: bool = False
 ) -> ColumnProfile:
     """Decide whether ambiguous integer lists are token ids or numeric values, and return the updated column profile.
 
     `read_rows` returns a sample of the list column, followed by the label columns. `is_alone` is true if the column is
-    the only candidate feature.
+    the only candidate feature. With `may_refuse`, DataError is raised if nothing speaks for either reading.
     """
     lists = column.lists
     if lists is None or lists.depth > 1 or not lists.is_discrete or is_text(column.type.value_type):
@@ -85,13 +87,11 @@ def review_integer_lists(
     is_spread = len(x) > 0 and x.std() > MAX_SPREAD * np.ptp(x)
     if TOKEN_NAME.fullmatch(column.name) or have_word_order(rows) or (is_spread and as_amounts <= noise):
         return column
-    if as_amounts <= noise:
-        log.warning(
-            'column %r is read as amounts. If it holds token ids, give it the kind "categories" in data.columns, with '
-            "length = %d and padding = %d",
-            column.name,
-            lists.longest,
-            lists.padding,
+    if as_amounts <= noise and may_refuse:
+        kind = {"kind": "categories", "length": lists.longest, "padding": lists.padding}
+        raise DataError(
+            f"Column {column.name!r} may hold amounts or token ids. For amounts, set data.shape to [{lists.longest}]. "
+            f"For ids, set data.columns to {json.dumps({column.name: kind})}."
         )
     return replace(column, holds="array")
 

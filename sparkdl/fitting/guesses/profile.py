@@ -79,6 +79,7 @@ class ColumnProfile:
         may_hold_codes: Whether numbers look like postal codes or customer numbers.
         spells_chats: Whether the first string is a list of chat messages, written as JSON or a Python literal.
         distinct_values: The number of distinct integers, strings or times in the sample.
+        filled_rows: The number of sampled rows with a value.
     """
 
     name: str
@@ -97,6 +98,7 @@ class ColumnProfile:
     may_hold_codes: bool = False
     spells_chats: bool = False
     distinct_values: int = 0
+    filled_rows: int = 0
 
     @property
     def is_row_id(self) -> bool:
@@ -107,6 +109,7 @@ class ColumnProfile:
 def profile_columns(sample: pa.Table, names: Sequence[str], rows: Any, path: str = "") -> tuple[ColumnProfile, ...]:
     """Profile the named columns of a sample of `rows`. File names are looked up beside the table at `path`."""
     columns = [profile_column(name, sample[name], rows, path) for name in names]
+    columns = [replace(c, filled_rows=len(sample) - sample[c.name].null_count) for c in columns]
     if {*FILE_METADATA, "content"} <= {*rows.schema.names}:
         columns = [replace(c, holds="file metadata") if c.name in FILE_METADATA else c for c in columns]
     parts = [column.name for column in columns if column.kind != "text" and _is_discrete(column.type)]

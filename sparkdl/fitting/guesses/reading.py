@@ -33,18 +33,25 @@ def infer_columns(spec: DataSpec, source: Source, inference: Inference, possible
     sample = _sample_columns(source, spec, inference)
     if inference.infers_kinds:
         spec = encodings.infer_column_kinds(spec, sample, inference, possible_codes)
-    return encodings.detect_text_and_vectors(spec, sample) if inference.detects_text else spec
+    if inference.detects_text:
+        spec = encodings.detect_text_and_vectors(spec, sample)
+    return encodings.reread_categories(spec, sample, inference) if _rereads(spec, inference) else spec
+
+
+def _rereads(spec: DataSpec, inference: Inference) -> bool:
+    return inference.reads_units and spec.reading.splits_amounts
 
 
 def _sample_columns(source: Source, spec: DataSpec, inference: Inference) -> encodings.ColumnSample:
     """Read the first values of the features whose kind is open, and check the formats of their strings in all rows."""
     fields = source.get_fields(spec.features)
-    guessed = encodings.list_open_fields(spec, fields) if inference.infers_kinds else None
-    strings, floats = encodings.list_strings_and_ids(guessed or ())
+    open_fields = encodings.list_open_fields(spec, fields) or ()
+    strings, floats = encodings.list_strings_and_ids(open_fields if inference.infers_kinds else ())
+    reread, _ = encodings.list_strings_and_ids(open_fields if _rereads(spec, inference) else ())
     undeclared = [field for field in fields if field.name not in spec.columns]
     may_be_text = inference.detects_text and not (encodings.declares_array(spec) or spec.standardize)
     texts = [field.name for field in undeclared if may_be_text and is_text(get_logical_type(field.type))]
-    values = source.sample_values([*dict.fromkeys([*strings, *floats, *texts])])
+    values = source.sample_values([*dict.fromkeys([*strings, *floats, *texts, *reread])])
     units = encodings.choose_units({name: values[name] for name in strings}, spec.missing, inference.reads_units)
     findings = examine_columns(source, units, spec.missing) if units else {}
     vectors = list_vectors(source, [*encodings.list_word_counts(spec)]) if inference.detects_text else []

@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import get_run_options
 from sparkdl.data.label_kinds.base import LabelKind
 from sparkdl.data.label_kinds.selection import KINDS_BY_TASK
-from sparkdl.data.spec import SCALING
-from sparkdl.nn.zoo.families import get_image_side
+from sparkdl.data.spec import GENERATION, SCALING
+from sparkdl.nn.zoo.families import TABLE_NETWORKS, get_image_side
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, TASKS
 
@@ -47,6 +48,10 @@ class Selection(NamedTuple):
         finds_words: Whether long vectors that are as sparse as hashed word counts get the kind "sparse_vector".
         encodes_images: Whether image files get a pretrained encoder by default, instead of a CNN.
         checks_types: Whether a listed feature must have a column kind. Otherwise the network validates it.
+        declared: The columns that `data.columns`, `data.ambiguous` or `data.text` names.
+        stored_features: The features of the checkpoint or the model that the fit starts from.
+        stored_images: Those of them that have the kind "image".
+        row_ids: The columns that only identify rows.
     """
 
     features: Sequence[str] = ()
@@ -70,6 +75,10 @@ class Selection(NamedTuple):
     finds_words: bool = False
     encodes_images: bool = True
     checks_types: bool = False
+    declared: Sequence[str] = ()
+    stored_features: Sequence[str] = ()
+    stored_images: Sequence[str] = ()
+    row_ids: Sequence[str] = ()
 
     def add_options(self, options: Mapping[str, Any]) -> Selection:
         """Return a copy that records which arguments of `DataSpec` the user has set."""
@@ -77,6 +86,7 @@ class Selection(NamedTuple):
             shape=() if options.get("shape") is None else tuple(np.ravel(options["shape"]).tolist()),
             has_image_options=options.get("image", "none") != "none",
             has_columns=bool(options.get("columns")),
+            declared=[name for key in ("columns", "ambiguous", "text") for name in options.get(key) or ()],
             has_scaling=not options.keys().isdisjoint(SCALING),
             has_split=self.has_split or not options.keys().isdisjoint(SPLIT_KEYS),
             reads_label_lists=self.reads_label_lists or bool(options.get("tags")),
@@ -87,13 +97,26 @@ class Selection(NamedTuple):
         options = get_run_options(checkpoint)
         features = None if options.guesses_features else checkpoint.get("data.features")
         has_classes = "loss" in checkpoint and checkpoint["loss"] is None
+        stored = checkpoint.get("data.features") or ()
         return self._replace(
             earlier_features=features,
+            stored_features=stored,
+            stored_images=[name for name in stored if f"data.columns.{name}.encoder" in checkpoint],
             reads_contents=self.reads_contents and options.reads_contents,
             reads_label_lists=self.reads_label_lists or bool(checkpoint and not checkpoint.get("data.task")),
-            resumed_features=checkpoint.get("data.features") or (),
+            resumed_features=stored,
             resumed_task=checkpoint.get("data.task") or ("classification" if has_classes else None),
         )
+
+    def was_left_out(self, name: str) -> bool:
+        """Return whether the fit starts from a checkpoint or a model that was trained without a column."""
+        return bool(self.stored_features) and name not in self.stored_features
+
+    @property
+    def reads_table(self) -> bool:
+        """Whether the network is a built-in one for tables, so that the inferred column kinds apply."""
+        is_other = self.modality or self.tagged or self.takes_images or self.shape or self.task == GENERATION
+        return self.network in (None, DEFAULT, *TABLE_NETWORKS) and not is_other
 
     @property
     def label_kind(self) -> LabelKind | None:

@@ -56,6 +56,7 @@ from sparkdl.fitting.recipes.selection import flatten_network
 from sparkdl.fitting.shards.later_rows import mark_later_rows
 from sparkdl.fitting.shards.target_statistics import add_target_statistics
 from sparkdl.nn import Loss
+from sparkdl.nn.zoo.families import CLICK_NETWORKS
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.upgrade import warn_of_obsolete_keys
 from sparkdl.strategies.traits import get_traits
@@ -233,6 +234,7 @@ def choose_inference(request: FitRequest) -> Inference:
         has_monitored_metric=any(monitors),
         adds_statistics=recipe.reads_target_statistics and allows_dropout,
         reads_units=True,
+        embeds_integers=getattr(recipe, "name", None) in CLICK_NETWORKS,
     )
     return limit_inference(supported, request.spec)
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-TABLE_NETWORKS = (
-    *("mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
-    *("list_gru", "list_lstm", "list_transformer"),
-)
+CLICK_NETWORKS = ("wide_deep", "deepfm", "dcn_v2", "dlrm")
+TABLE_NETWORKS = ("mlp", *CLICK_NETWORKS, "ft_transformer", "list_gru", "list_lstm", "list_transformer")
 SEQUENCE_NETWORKS = ("lstm_classifier", "transformer_classifier")
 SMALL_IMAGE_NETWORKS = ("cnn", "fast_cnn", "lenet5", "resnet20", "resnet32", "resnet44", "resnet56", "resnet110")
 PIXEL_NETWORKS = ("unet",)  # with outputs for each pixel

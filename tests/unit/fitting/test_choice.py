@@ -31,6 +31,7 @@ VECTORS = RNG.normal(size=(COUNT, 3)).tolist()
 SENTENCES = [f"the order number {i} has not arrived" for i in IDS]
 DIGITS = np.c_[np.zeros(COUNT, int), 255 * (RNG.random((COUNT, 255)) < 0.2)].tolist()
 PHOTOS = [b"\x89PNG\r\n" + bytes([i]) for i in IDS]
+HISTORY = {"kind": "categories", "keeps_last": True}
 
 
 def pad(lists, value=0, length=48, at_start=False):
@@ -112,7 +113,7 @@ def test_a_distinct_key_beside_flat_lists_is_left_out():
 
 def test_a_table_keeps_its_columns_unless_the_network_reads_sequences():
     columns = {"id": IDS, "price": PRICES, "steps": RECORDINGS, "note": SENTENCES}
-    assert list(infer(columns).features) == ["id", "price", "note"]
+    assert list(infer(columns, exclude=["steps"]).features) == ["price", "note"]
     assert list(infer(columns, network="lstm_classifier").features) == ["steps"]
     assert list(infer({"id": IDS, "note": SENTENCES}, network="lstm_classifier").features) == ["note"]
     assert list(infer({"id": IDS, "x": DIGITS}, network=OWN_NETWORK).features) == ["id", "x"]
@@ -121,11 +122,11 @@ def test_a_table_keeps_its_columns_unless_the_network_reads_sequences():
 @pytest.mark.parametrize(
     ("lists", "kind"),
     [
-        (TOKENS, {"kind": "categories", "length": 11}),
-        ([sorted(RNG.integers(0, 900, 3 * n)) for n in LENGTHS], {"kind": "categories", "length": 33}),
+        (TOKENS, HISTORY | {"length": 11}),
+        ([sorted(RNG.integers(0, 900, 3 * n)) for n in LENGTHS], HISTORY | {"length": 33}),
         (pad(TOKENS), {"kind": "categories", "length": 48, "padding": 0}),
         (pad(TOKENS, -100, at_start=True), {"kind": "categories", "length": 48, "padding": -100}),
-        ([RNG.integers(-(2**31), 2**31, n).tolist() for n in LENGTHS], {"kind": "categories", "length": 11}),
+        ([RNG.integers(-(2**31), 2**31, n).tolist() for n in LENGTHS], HISTORY | {"length": 11}),
         (pad([RNG.poisson(20 * (n - 4), n).tolist() for n in LENGTHS]), {"kind": "array", "shape": (48,)}),
         (WAVES, {"kind": "sequence", "length": 44}),
         (pad(WAVES), {"kind": "array", "shape": (48,)}),

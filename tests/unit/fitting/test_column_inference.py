@@ -146,7 +146,7 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
         ([str(100 + k) for k in range(60)], Number, "integers as strings"),
         ([str(1000 + k) for k in range(60)], Category, ""),
         ([f"10.0.0.{k}" for k in range(60)], Category, ""),
-        (pd.Categorical(AMOUNTS.astype(str)), Category, "100% of its values are numbers"),
+        (pd.Categorical(AMOUNTS.astype(str)), Category, ""),
         ([f"{k % 9}.5" for k in range(1100)] + ["on request"], Number, "'on request' as missing .1 of 1,101"),
         ([str(1000 + k) for k in range(30)] + ["on request"] * 30, Number, "'on request' as missing"),
         ([f"{k}.5" for k in range(30)] + [">30"] * 10, Category, ""),
@@ -155,9 +155,7 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
         (["900", "1.000", "1.490"] * 9, Number, "separates thousands"),
         (["900", "1.000", "1.234.567"] * 9, Number, ""),
         ([f"{k}.5" for k in range(59)] + ["inf"], Number, "'inf' as missing"),
-        ([f"1,{k}00" for k in range(10)], Category, "decimal comma or thousands"),
-        (["01/02/2024", "03/04/2024"] * 9, Category, "holds dates.*ambiguous.*format"),
-        (["01-02-24", "23-04-24"] * 9, Category, "holds dates.*ambiguous.*format"),
+        ([f"1,{k}00" for k in range(10)], Category, ""),
         (["01/02/2024", "03/04/2024"] * 550 + ["13/04/2024"], Time, ""),
     ],
     ids=lambda value: value if isinstance(value, str) else getattr(value, "__name__", None) or value[-1],
@@ -169,6 +167,12 @@ def test_all_rows_decide_the_kind_of_a_string_column(strings, kind, warning, cap
     )  # the model does not store it, so reading it warns too
     assert len(caplog.messages) == bool(warning) + has_rare_word
     assert re.search(warning, caplog.text)
+
+
+@pytest.mark.parametrize("dates", [["01/02/2024", "03/04/2024"], ["01-02-24", "23-04-24"]], ids=str)
+def test_ambiguous_dates_are_refused(dates):
+    with pytest.raises(DataError, match="ambiguous format"):
+        read_encoder({"c": dates * 9})
 
 
 @pytest.mark.long

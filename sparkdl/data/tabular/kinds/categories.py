@@ -144,14 +144,19 @@ class Categories(Category):
     """A variable-length list of categories, such as a shopping basket. Also takes the arguments of `Category`.
 
     Args:
-        length: Number of leading elements to keep. Shorter lists are padded with index 0. Required.
+        length: Number of elements to keep. Shorter lists are padded with index 0. Required.
         padding: The id with which the lists are already padded, such as 0 or -100. It is dropped wherever it occurs.
+        keeps_last: Keep the end of a longer list, as suits a history, instead of its start.
     """
 
     length: int = field(default=0, metadata=NATURAL)
     padding: int | None = field(default=None, kw_only=True)
+    keeps_last: bool = field(default=False, kw_only=True)
 
     noun = "list"
+
+    def inherit(self, trained: Self) -> Self:
+        return replace(super().inherit(trained), keeps_last=trained.keeps_last)
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Any:
         coded, row, position, lengths = base.read_list_elements(super().read, column, values, missing, problems)
@@ -163,8 +168,11 @@ class Categories(Category):
             which = which[is_token]
             position = np.arange(len(row)) - np.searchsorted(row, row)
             lengths = np.bincount(row)
-        problems.count_truncated(column.name, lengths, self.length, "first", "its length in data.columns")
-        kept = position < self.length
+        end = "last" if self.keeps_last else "first"
+        problems.count_truncated(column.name, lengths, self.length, end, "its length in data.columns")
+        if self.keeps_last:
+            position -= np.maximum(lengths - self.length, 0)[row]
+        kept = (position >= 0) & (position < self.length)
         index = np.full((len(values), self.length), -1)
         index[row[kept], position[kept]] = which[kept]
         return base.EncodedCategories(coded.values, index)

@@ -20,12 +20,13 @@ from sparkdl._base.typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.data.io import quantities
 from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import trim_and_mask_missing
+from sparkdl.data.io.normalize import measure_lists, trim_and_mask_missing
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges, weigh_values
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
+from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.errors import DataError, InvalidValueError
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,7 @@ class Number(Kind):
             for a column without a declared kind. "<any>" stands for every other string that is no number, and warns.
         unit: The unit or currency that strings may have, such as "kg" or "$". With "h", "min", "s", "ms", "us" or "ns",
             durations and times of day are converted to that unit. It is detected for a column without a declared kind.
+        needs_unit: Reject a number without `unit`, such as 0.55 among percentages. It is set with such a detected unit.
     """
 
     missing: Literal["median", "mean", "zero"] = "median"
@@ -70,6 +72,7 @@ class Number(Kind):
     format: Literal["", "decimal-point", "decimal-comma"] = field(default="", kw_only=True)
     markers: tuple[str, ...] = field(default=(), kw_only=True)
     unit: str = field(default="", kw_only=True)
+    needs_unit: bool = field(default=False, kw_only=True)
 
     statistic = "joint"
     drift_group = "numbers"
@@ -107,12 +110,13 @@ class Number(Kind):
 
     def inherit(self, trained: Self) -> Self:
         markers = trained.markers if set(self.markers) <= set(trained.markers) else self.markers
-        return replace(self, markers=markers, unit=self.unit or trained.unit).with_format(trained.format)
+        kind = replace(self, markers=markers, unit=self.unit or trained.unit, needs_unit=trained.needs_unit)
+        return kind.with_format(trained.format)
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
         missing = (*missing, *self.markers)
-        if self.guesses_unit and not quantities.is_time_span(values.type):
-            self._warn_of_bare_numbers(column.name, trim_and_mask_missing(values, missing))
+        if self.checks_unit:
+            self._check_unit(column.name, trim_and_mask_missing(values, missing), problems)
         read = partial(base.read_floats, decimal="." if self.format else self.decimal, value_format=self.format)
         if quantities.is_time_span(values.type):
             values = quantities.count_time_units(values, self.unit)
@@ -125,19 +129,17 @@ class Number(Kind):
         return np.where(np.isnan(x), read(column, amounts, missing, problems), x)
 
     @property
-    def guesses_unit(self) -> bool:
-        """Whether the unit was detected, and a number without it might have another size, as 0.55 beside "55%"."""
-        return ANY_WORD in self.markers and bool(self.unit) and not quantities.is_currency(self.unit)
+    def checks_unit(self) -> bool:
+        """Whether a number without the unit may have another size, as 0.55 beside "55%"."""
+        return self.needs_unit or (self.unit == "%" and ANY_WORD in self.markers)
 
-    def _warn_of_bare_numbers(self, name: str, texts: pa.Array) -> None:
-        if len(bare := texts.filter(quantities.find_bare_numbers(texts))):
-            log.warning(
-                "column %r: numbers without a unit, such as %s, are read in the unit of the training data, %r. Write "
-                "the unit, or declare it in data.columns",
-                name,
-                bare[0].as_py()[:40],
-                self.unit,
-            )
+    def _check_unit(self, name: str, texts: pa.Array, problems: InvalidRowCollector) -> None:
+        if len(bare := np.flatnonzero(quantities.find_bare_numbers(texts))):
+            example = texts[int(bare[0])].as_py()[:40]
+            if self.needs_unit:
+                problems.add(name, f"without the unit {self.unit!r}", bare, example)
+            else:
+                log.warning("column %r: numbers without a unit, such as %s, are read as percentages", name, example)
 
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         if 0 < np.count_nonzero(~np.isnan(stats.sample)) < stats.min_stored_rows:
@@ -363,7 +365,7 @@ class Sequence(Kind):
     attention layers skip with `mask_value=0`.
 
     Args:
-        length: Number of most recent steps to keep. Required.
+        length: Number of most recent steps to keep. Required. Nested lists are flattened first.
     """
 
     length: int = field(default=0, metadata=NATURAL)
@@ -371,7 +373,16 @@ class Sequence(Kind):
     statistic = "moments"
     noun = "list"
 
+    def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
+        depth, element = unnest(arrow_type)
+        column = super().resolve_column(name, pa.list_(element) if depth > 1 else arrow_type)
+        return replace(column, arrow_type=arrow_type) if depth > 1 else column
+
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+        while unnest(values.type)[0] > 1:
+            inner = values.flatten()
+            starts = np.append(0, measure_lists(inner).cumsum())[np.append(0, measure_lists(values).cumsum())]
+            values = pa.LargeListArray.from_arrays(starts, inner.flatten())
         numbers, row, position, lengths = base.read_list_elements(base.read_floats, column, values, missing, problems)
         problems.count_truncated(column.name, lengths, self.length, "last", "its length in data.columns")
         position += self.length - lengths[row]

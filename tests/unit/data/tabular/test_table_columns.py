@@ -323,19 +323,11 @@ def test_unsupported_feature_types_are_rejected(tmp_path: Any, column: Any, kind
     ("column", "words"),
     [
         ([f"id {i}" for i in range(200)], "'c' has 200 different values in 200 rows. If it is an identifier"),
-        (
-            ["7", "8.5", "12", "-3"] * 24 + ["n/a"],
-            r"99% of its values are numbers.*kind to \"number\".*correct 'n/a'",
-        ),
-        (["85123", "71053", "84406", "22752"] * 24 + ["85123A", "POST", "D", "M"], ""),
-        (["1,5", "2.000,25"] * 3, r"holds numbers with a decimal comma.*decimal to \",\""),
-        (["2024-05-01", "2024-05-02 10:00"] * 3, "'c' is text and is treated as a category, but holds dates"),
         (pa.array([None] * 4, pa.string()), "'c' has no value in any training row"),
         (["a", "b"] * 100, ""),
         ([f"id {i}" for i in range(20)], ""),
-        (["12 kg", "$1,200"] * 3, "holds numbers with units or separators"),
     ],
-    ids=["identifier", "numbers", "codes", "comma", "dates", "empty", "fine", "few", "units"],
+    ids=["identifier", "empty", "fine", "few"],
 )
 def test_suspicious_columns_give_a_warning(tmp_path: Any, column: Any, words: str, caplog: Any) -> None:
     fit_info(tmp_path, column)

@@ -119,10 +119,9 @@ def test_codes_stay_plain_categories():
     assert model.data.preprocess.column_kinds == dict.fromkeys(forms, Category())
 
 
-def test_earlier_defaults_warn_of_several_units(caplog):
+def test_earlier_defaults_keep_several_units_as_categories():
     model = fit([f"{n}{'K' * bool(n % 4)}" for n in N], defaults_version=7)
     assert model.data.preprocess.column_kinds["x"] == Category()
-    assert "different units" in caplog.text
 
 
 def test_a_quarter_is_not_its_first_month():
@@ -181,9 +180,9 @@ def test_a_time_that_the_file_reader_guessed_fails_no_later_row(form, tmp_path, 
 def test_a_number_without_the_guessed_unit_is_reported(caplog):
     model = fit([f"{n}%" for n in N])
     model.predict({"x": ["55%", "0"]})
-    assert "without a unit" not in caplog.text
+    assert "without the unit" not in caplog.text
     model.predict({"x": 0.55})
-    assert "such as 0.55, are read in the unit of the training data, '%'" in caplog.text
+    assert "such as '0.55', are read as missing (without the unit '%')" in caplog.text
 
 
 def test_a_label_keeps_its_unit(tmp_path):
@@ -230,10 +229,12 @@ def test_repeated_amounts_keep_their_size_and_only_a_new_unit_is_unseen(caplog):
 
 @pytest.mark.parametrize(("minutes", "longest"), [(60, "72:00:05"), (20, "0:12:01"), (30, "01:02:01")])
 @pytest.mark.quick_sample
-def test_durations_may_omit_zero_hours(minutes, longest, caplog):
-    model = fit([f"{n % minutes}:{n % 59:02}" if n % 9 else longest for n in N])
+def test_durations_may_omit_zero_hours(minutes, longest):
+    times = [f"{n % minutes}:{n % 59:02}" if n % 9 else longest for n in N]
+    with pytest.raises(DataError, match='"unit": "s"'):
+        fit(times)
+    model = fit(times, columns={"x": {"kind": "number", "unit": "s"}})
     np.testing.assert_array_equal(*encode(model, "12:10", "0:12:10"))
-    assert "read as minutes and seconds" in caplog.text
 
 
 def test_labels_with_one_letter_are_codes():

@@ -1,0 +1,54 @@
+"""Relay of the executors' warnings about feature columns to the driver's log, while Spark scores a DataFrame."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+
+from pyspark import Accumulator, AccumulatorParam, TaskContext
+from pyspark.sql import SparkSession
+
+from sparkdl.data.tabular import records, warnings
+from sparkdl.spark.jobs import is_connect_session
+
+log = logging.getLogger(__name__)
+
+RELAYED = (records.__name__, warnings.__name__)
+Messages = dict[str, str]  # the first message of each template and column
+
+
+class _FirstMessages(AccumulatorParam[Messages]):
+    """Logs each new message where the sets are merged, which for a task's result is the driver."""
+
+    def zero(self, value: Messages) -> Messages:
+        return {}
+
+    def addInPlace(self, value1: Messages, value2: Messages) -> Messages:
+        for key in sorted(value2.keys() - value1.keys()) if TaskContext.get() is None else ():
+            log.warning("%s", value2[key])
+        return value2 | value1
+
+
+def create_relay(spark: SparkSession) -> Accumulator[Messages] | None:
+    """Return the accumulator for `relay_warnings`, or None on Spark Connect, which has no accumulators."""
+    return None if is_connect_session(spark) else spark.sparkContext.accumulator({}, _FirstMessages())
+
+
+@contextmanager
+def relay_warnings(relay: Accumulator[Messages] | None) -> Iterator[None]:
+    """Add the warnings about feature columns that a block logs to `relay`."""
+
+    def send(record: logging.LogRecord) -> bool:
+        if relay is not None and record.levelno >= logging.WARNING:
+            relay.add({f"{record.msg} {cast(Any, record.args)[:1]}": record.getMessage()})
+        return True
+
+    for name in RELAYED:
+        logging.getLogger(name).addFilter(send)
+    try:
+        yield
+    finally:
+        for name in RELAYED:
+            logging.getLogger(name).removeFilter(send)

@@ -1,0 +1,118 @@
+"""Columns of dates or numbers in text that no single format fits. As plain categories, they would lose their order."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._base.typing import Array
+from sparkdl.data import Category, Number, Time
+from sparkdl.data.io.normalize import trim_and_mask_missing
+from sparkdl.data.io.quantities import count_quantities
+from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MONTHS, TIME_FORMATS
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.data.tabular.kinds.base import Kind, TableColumn
+from sparkdl.data.tabular.kinds.times import DAY, NO_TIME
+from sparkdl.data.tabular.string_columns import CODE, MAX_CODES, choose_amounts, choose_unit
+from sparkdl.data.tabular.warnings import DATE_NAME
+from sparkdl.errors import DataError
+
+MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*"
+DATES = (
+    r"\d{4}[-/.]\d\d?[-/.]\d\d?",
+    r"\d\d?[-/.]\d\d?[-/.]\d{4}",
+    r"\d\d?[-/]\d\d?[-/]\d\d",
+    r"[0-3]\d\.[01]\d\.\d\d",
+    rf"(\d\d?[-/ ]{MONTH}|{MONTH}[-/ ]\d\d?,?)[-/ ]\d\d(\d\d)?",
+)
+DATE = rf"^({'|'.join(DATES)})([T ]|$)"
+FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
+# Versions, IP addresses, phone numbers, and codes such as V58.61 among the diagnoses 401.9 and 250.1.
+OTHER_CODE = rf"{CODE}|^\d+(\.\d+){{2,}}$|^\+?\d+( \d+){{2,}}$|^[A-Z]\d+(\.\d+)?$"
+MIN_SHARE = 0.9  # of the values
+MAX_CODE_SHARE = 0.005
+
+
+def may_be_misread(name: str, sample: pa.Array) -> bool:
+    """Return whether sampled strings look like dates or amounts."""
+    texts = trim_and_mask_missing(sample, ()).drop_null()
+    has_amounts = _find_number_format(texts) or choose_amounts(name, texts, (), Counter(), DECIMAL_POINT)
+    return bool(has_amounts) or _measure_share(texts, DATE) >= MIN_SHARE
+
+
+def reread_strings(
+    name: str, sample: pa.Array, missing: Sequence[str], *, adapts: bool, reads_twice: bool
+) -> Kind | None:
+    """Return the kind of strings that are mostly dates or amounts, or None if they are categories.
+
+    `adapts` tells that the network takes any kind, and `reads_twice` that it also takes two readings of a column.
+
+    Raises:
+        DataError: If the format is ambiguous, or the network needs a declared kind.
+    """
+    texts = trim_and_mask_missing(sample, missing).drop_null()
+    # Compiling the Unicode classes of FORMATTED_NUMBER takes milliseconds, so rule out most columns first.
+    if _measure_share(texts, r"\d") < MIN_SHARE or IDENTIFIER_NAME.search(name):
+        return None
+    if _measure_share(texts, DATE) >= MIN_SHARE:
+        return _reread_dates(name, texts, adapts)
+    if not (number_format := _find_number_format(texts)):
+        return None
+    if reads_twice:
+        return Category(amounts=number_format)  # type: ignore[arg-type]
+    unit = choose_unit(name, texts, ())
+    kind = Number(unit=unit).with_format(number_format)
+    problems = InvalidRowCollector(len(texts))
+    kind.read(TableColumn(name, kind, "text"), texts, (), problems)
+    options = [{"kind": "number", "format": number_format} | ({"unit": unit} if unit else {})]
+    raise _build_error(name, texts, "numbers", options if problems.bad.mean() <= 1 - MIN_SHARE else [], problems.bad)
+
+
+def _reread_dates(name: str, texts: pa.Array, adapts: bool) -> Kind | None:
+    readings = {each: _read_times(name, texts, each) for each in TIME_FORMATS}
+    is_bad = {each: times == NO_TIME for each, times in readings.items()}
+    if np.all([*is_bad.values()], axis=0).mean() > 1 - MIN_SHARE and not DATE_NAME.search(name):
+        return None  # codes, such as 20-45-77
+    best = min(is_bad, key=lambda each: is_bad[each].sum())
+    if is_bad[best].mean() > 1 - MIN_SHARE:
+        raise _build_error(name, texts, "dates in mixed or unknown formats", [], is_bad[best])
+    rivals = [e for e in readings if is_bad[e].sum() == is_bad[best].sum() and (readings[e] != readings[best]).any()]
+    if adapts and not rivals:
+        has_clock = (readings[best][~is_bad[best]] % DAY).any()
+        return (Time() if has_clock else Time(("weekday", "yearday"))).with_format(best)
+    options = [{"kind": "time", "format": each} for each in (best, *rivals)]
+    raise _build_error(name, texts, "dates of an ambiguous format" if rivals else "dates", options, is_bad[best])
+
+
+def _read_times(name: str, texts: pa.Array, value_format: str) -> Array:
+    kind = Time(format=value_format)
+    return kind.read(TableColumn(name, kind, "time"), texts, (), InvalidRowCollector(len(texts)))
+
+
+def _find_number_format(texts: pa.Array) -> str:
+    """Return the format of many different amounts, or "" for codes, levels and other strings."""
+    if len(texts.unique()) <= MAX_CODES or _measure_share(texts, OTHER_CODE) > MAX_CODE_SHARE:
+        return ""
+    if _measure_share(texts, FORMATTED_NUMBER) < MIN_SHARE or not _measure_share(texts, r"\d[.,]\d|\p{Sc}|%|\d \pL\pL"):
+        return ""
+    return max((DECIMAL_POINT, DECIMAL_COMMA), key=lambda each: count_quantities(texts, each))
+
+
+def _build_error(name: str, texts: pa.Array, content: str, kinds: Sequence[object], is_bad: Array) -> DataError:
+    lenient = {"lenient": [name]} if is_bad.any() else {}
+    settings = " or ".join(json.dumps({"columns": {name: kind}} | lenient) for kind in kinds)
+    fix = f"Add {settings} to spec, or to [data]." if kinds else "Convert them to one format and unit."
+    return DataError(
+        f"Column {name!r} holds {content} as text, such as {texts[0].as_py()[:40]!r}. {fix} If they are categories, "
+        f"set data.columns to {json.dumps({name: 'category'})}."
+    )
+
+
+def _measure_share(texts: pa.Array, pattern: str) -> float:
+    return float(pc.match_substring_regex(texts, pattern).true_count / max(len(texts), 1))
