@@ -89,12 +89,14 @@ class RunOptions(NamedTuple):
         reads_contents: Whether inference inspects the values in lists, and a PyTorch module's label names and loss.
         guesses_features: Whether the features are inferred again, instead of being those of the checkpoint.
         imports_training_step: Whether a `LightningModule` trains with its `training_step`, and a module keeps the task.
+        rate_chooses_tuning: Whether a low learning rate tunes all weights of a pretrained model instead of adapters.
     """
 
     learns_full_state: bool = True
     reads_contents: bool = True
     guesses_features: bool = True
     imports_training_step: bool = True
+    rate_chooses_tuning: bool = True
 
 
 def flatten_settings(**sections: Any) -> Settings:

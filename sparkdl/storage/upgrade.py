@@ -250,6 +250,7 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
             "reads_contents": revision >= 3,
             "guesses_features": revision >= 4,
             "imports_training_step": revision >= 5,
+            "rate_chooses_tuning": False,
         }
     return settings
 

@@ -49,7 +49,8 @@ def resolve_search(
     # A builder function may lack defaults for the searched arguments.
     first = settings.with_overrides({key: keys[key].get_grid_values(2)[0] for key in keys if key.startswith("model.")})
     saved = read_search_settings(resolve_filesystem(tune.folder), tune.folder) if tune.folder else {}
-    modules = ModuleCache(is_plain=not get_run_options(saved).imports_training_step)
+    options = get_run_options(saved)
+    modules = ModuleCache(is_plain=not options.imports_training_step)
     request = resolve_arguments(
         data,
         settings.data,
@@ -58,6 +59,7 @@ def resolve_search(
         classes=classes,
         strategy=settings.strategy,
         importer=modules.import_first,
+        rate_chooses_tuning=options.rate_chooses_tuning and "optimizer.lr" not in keys,
     )
     request = adapt_to_columns(request)
     resolved = request.settings

@@ -185,6 +185,8 @@ class TrialFactory:
         if isinstance(self.tune.sampler, Evolution):
             fit_settings = replace(fit_settings, training=replace(training, recipe=bool(training.recipe)))
         shared = self.shard_cache.request
+        # Stored weights keep their way of tuning, and a language model may try any rate.
+        is_free = self.start.weights is None and not settings.data.has_answers
         request = resolve_arguments(
             shared.data,
             settings.data,
@@ -196,6 +198,7 @@ class TrialFactory:
             workers=self.tune.workers,
             importer=settings._substitute_module,
             source=SEARCH,
+            rate_chooses_tuning=is_free and self.start.options.rate_chooses_tuning,
         )
         separates_networks = self.follows_fit and self.tune.ensemble == 1
         has_size_limit = any(getattr(self.tune, name) is not None for name in UNITS)

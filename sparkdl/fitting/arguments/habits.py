@@ -6,14 +6,12 @@ import math
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
+from sparkdl.fitting.arguments.full_tuning import MAX_FULL_LR, SAMPLED_STEPS
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec
 from sparkdl.train.metrics.metric_set import explain_macro_averages
 from sparkdl.train.update import learning_rate_at
-
-MAX_FULL_LR = 7e-5  # scripts that tune all weights use up to 5e-5, and those with adapters at least 1e-4
-SAMPLED_STEPS = 1000
 
 
 def list_habit_warnings(request: FitRequest, fit_spec: FitSpec) -> Iterator[str]:
@@ -23,7 +21,7 @@ def list_habit_warnings(request: FitRequest, fit_spec: FitSpec) -> Iterator[str]
     if is_set and 0 < (lr := _find_peak_adapter_rate(fit_spec)) <= MAX_FULL_LR:
         yield (
             f"the learning rate {lr:.3g} suits the fine-tuning of all weights, but this fit trains LoRA adapters, "
-            'which need at least ten times as much. Omit optimizer.lr, or for an encoder set model.tune = "full"'
+            "which need at least ten times as much. Omit optimizer.lr"
         )
     yield from fit_spec.evaluation_metrics.list_warnings(fit_spec.info.spec.weight is not None)
     yield from explain_macro_averages(request.settings.metrics, fit_spec.metrics.loss, fit_spec.info.classes)

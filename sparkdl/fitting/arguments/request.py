@@ -28,6 +28,7 @@ from sparkdl.data.source.opening import open_source
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.fitting.arguments import full_tuning
 from sparkdl.fitting.arguments.base_models import identify_base_model
 from sparkdl.fitting.arguments.hints import NO_HINTS, ColumnHints
 from sparkdl.fitting.arguments.loss_groups import GROUPS, fill_groups
@@ -115,11 +116,13 @@ def resolve_arguments(
     importer: Any = import_network_and_loss,
     source: SettingSource = USER,
     knows_task: bool = False,
+    rate_chooses_tuning: bool = True,
 ) -> FitRequest:
     """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if arguments conflict.
 
     `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is recorded as
     the source of the arguments. `knows_task` is true if the caller has already run `detect_task`.
+    A search passes `rate_chooses_tuning` in place of a checkpoint's `RunOptions`.
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)
@@ -151,6 +154,10 @@ def resolve_arguments(
         checked: Sequence[Metric] = task.check_fit(options, settings.loss, metrics, valid is not None)
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
     plan = to_checkpoint_plan(checkpoints)
+    tuned = full_tuning.choose_tuning(settings, data_spec, weights, patterns, plan) if rate_chooses_tuning else settings
+    if tuned is not settings:
+        settings = tuned
+        decisions.append(Decision(full_tuning.SOURCE, flatten_network(settings.net)))
     if not knows_task and weights is None:
         data_spec = add_detected_task(data, data_spec, settings.loss, name_network(settings.net), plan)
     data_spec, position_loss, default_net = resolve_label(data, data_spec, settings.loss, settings.net)

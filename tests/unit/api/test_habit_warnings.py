@@ -20,15 +20,16 @@ PIXELS = np.random.default_rng(0).integers(0, 256, (8, 4, 4, 3), np.uint8)
 IMAGENET = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
 
 RATES = {
-    "lr": (BERT, {"lr": 2e-5}, 1),
-    "optimizer": (BERT, {"optimizer": optim.AdamW(5e-5)}, 1),
+    "lr": ({"name": BERT, "tune": "lora"}, {"lr": 2e-5}, 1),
+    "optimizer": ({"name": BERT, "lora_rank": 4}, {"optimizer": optim.AdamW(5e-5)}, 1),
+    "tuning omitted": (BERT, {"lr": 2e-5}, 0),
     "low peak": (BERT, {"schedule": optim.OneCycle(max_factor=0.04)}, 1),
     "high peak": (BERT, {"lr": 2e-5, "batch_size": 2, "schedule": optim.OneCycle(max_factor=50)}, 0),
     "multiplier": (BERT, {"optimizer": optim.AdamW(2e-5, rates={"*/lora_?": 20})}, 0),
     "rate of adapters": (BERT, {"lr": 2e-4}, 0),
     "default": (BERT, {}, 0),
     "all weights": ({"name": BERT, "tune": "full"}, {"lr": 2e-5}, 0),
-    "language model": (str(GOLDEN / "llama"), {"lr": 2e-5}, 1),
+    "language model": ({"name": str(GOLDEN / "llama"), "tune": "lora"}, {"lr": 2e-5}, 1),
 }
 
 

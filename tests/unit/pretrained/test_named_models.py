@@ -11,8 +11,10 @@ import sparkdl
 from sparkdl import DataSpec, pretrained
 from sparkdl.__main__ import main
 from sparkdl.config.choices import names_pretrained_model
+from sparkdl.config.settings import RunOptions
 from sparkdl.errors import ConfigError
 from sparkdl.ml import NeuralNetworkClassifier
+from tests.support.defaults import patch_options
 from tests.support.pretrained import GOLDEN, make_images
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -162,6 +164,50 @@ def test_each_job_type_fine_tunes_and_resumes(strategy, tmp_path):
     model = fit(epochs=2, **options)
     assert model.updates == 2
     assert model.evaluate(ROWS)["accuracy"] == 1
+
+
+def get_tuning(model):
+    return model.data.spec.columns["text"].tune
+
+
+@pytest.mark.parametrize(
+    ("options", "tune"),
+    [
+        ({"lr": 5e-5}, "full"),
+        ({"optimizer": sparkdl.optim.AdamW(2e-5), "schedule": "cosine"}, "full"),
+        ({"lr": 1e-4}, "lora"),
+        ({"lr": 2e-5, "net": {"name": BERT, "tune": "lora"}}, "lora"),
+        ({"lr": 2e-5, "schedule": sparkdl.optim.OneCycle(max_factor=50)}, "lora"),
+        ({"optimizer": sparkdl.optim.AdamW(2e-5, rates={"*/lora_?": 20})}, "lora"),
+    ],
+)
+def test_a_rate_for_all_weights_tunes_all_weights(options, tune):
+    assert get_tuning(fit(**options)) == tune
+
+
+def test_further_training_keeps_the_way_of_tuning(model):
+    full = fit(lr=2e-5)
+    assert full.settings["model.tune"][:2] == ("full", "the learning rate")
+    spec = DataSpec(["text"], "topic")
+    assert get_tuning(fit(weights=full, spec=spec, label=None, lr=2e-5)) == "full"
+    assert get_tuning(fit(weights=full)) == "full"
+    assert get_tuning(fit(weights=model, spec=spec, label=None, lr=2e-5)) == "lora"
+
+
+def test_a_checkpoint_with_adapters_at_a_low_rate_resumes(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch_options(patch, RunOptions, rate_chooses_tuning=False)
+        fit(lr=2e-5, checkpoints=tmp_path)
+    resumed = fit(lr=2e-5, checkpoints=tmp_path, epochs=2)
+    assert (get_tuning(resumed), resumed.updates) == ("lora", 2)
+
+
+@pytest.mark.long
+def test_a_search_over_rates_for_all_weights_tunes_all_weights():
+    spec = DataSpec(["text"], "topic")
+    options = {"valid": ROWS, "sampler": "grid", "slots": 1, "training": {"epochs": 1}}
+    result = sparkdl.tuning.search(ROWS, BERT, spec, {"optimizer.lr": [2e-5, 5e-5]}, **options)
+    assert get_tuning(result.model) == "full"
 
 
 @pytest.mark.long
