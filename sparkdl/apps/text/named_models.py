@@ -19,7 +19,6 @@ from sparkdl.apps.text.networks import build_named_model
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.choices import ModelConfig
 from sparkdl.data import DataInfo
-from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.source import base
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text.encoders import choose_model_task, declare_model_columns, list_pretrained_features
@@ -31,8 +30,6 @@ from sparkdl.fitting.recipes.base import Origin, Recipe
 from sparkdl.nn import Loss
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.train import FitSpec
-
-log = get_reader_logger(__name__)
 
 BATCH = 16
 MAX_EPOCHS = 15
@@ -107,13 +104,7 @@ class NamedModelRecipe(AdapterRecipe):
         epochs = math.ceil(pace.updates * training.batch_size / info.train_rows)
         training = apply_defaults(training, epochs=min(max(epochs, EPOCHS), MAX_EPOCHS))
         if training.int8 is None and kind.tune == "lora" and training.precision == "float32":
-            training = replace(training, int8=has_int8_kernel(training.dtype))
-            if training.int8 and getattr(kind.get_encoder().net, "has_outliers", False):
-                log.warning(
-                    "models like %s have activations with outliers, so int8 base weights can raise the error. Set "
-                    "training.int8 = false to train in float32, which takes up to about twice as long",
-                    self.preset.name,
-                )
+            training = replace(training, int8=has_int8_kernel(training.dtype))  # unless `check_int8` objects
         net = build_named_model(info, info.shape, 1)
         return fill_finetuning_defaults(net, info, given._replace(training=training), pace.rates)
 

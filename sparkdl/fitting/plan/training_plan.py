@@ -34,6 +34,7 @@ from sparkdl.fitting.defaults.large_batch import MANY_ROWS
 from sparkdl.fitting.defaults.resuming import RuleValues
 from sparkdl.fitting.guesses.encodings import INFERRED
 from sparkdl.fitting.plan.hyperparameters import Departure, choose_hyperparameters, find_constraints
+from sparkdl.fitting.plan.int8 import check_int8
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.plan.workers import SOURCE as CLUSTER
 from sparkdl.fitting.plan.workers import Cluster, choose_workers, protect_batch_norm, warn_of_waste
@@ -44,6 +45,7 @@ from sparkdl.fitting.run.finishing import Finisher
 from sparkdl.fitting.shards.dataset import Dataset, read_data
 from sparkdl.fitting.shards.sample import read_first_rows
 from sparkdl.nn import OperatorGraph
+from sparkdl.nn.layout import FrozenParameters
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.auto import format_workers
 from sparkdl.strategies.replica_batches import grow_batches, stretch_patience
@@ -83,6 +85,7 @@ class FitPlan:
         is_assessed: Whether the model needs a calibration and a verdict.
         before_replicas: The `FitSpec` before its batch size was adapted to the replicas of local steps.
         depends_on_workers: Whether the network would train differently on more workers, beyond rounding and noise.
+        quantized: The base weights in int8, if planning has computed them.
     """
 
     fit_spec: FitSpec = field(repr=False)
@@ -102,6 +105,7 @@ class FitPlan:
     is_assessed: bool = field(default=True, repr=False, kw_only=True)
     before_replicas: FitSpec | None = field(default=None, repr=False, kw_only=True)
     depends_on_workers: bool = field(default=False, repr=False, kw_only=True)
+    quantized: FrozenParameters | None = field(default=None, repr=False, kw_only=True)
 
     @property
     def workers(self) -> int:
@@ -196,6 +200,9 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     if get_traits(cluster.strategy).count_replicas is not None:
         cluster = replace(cluster, hosts=count_hosts(dataset.backend))
     plan = plan_for_data(request, dataset.shards.info, cluster, dataset.count_bytes(), dataset.start)
+    is_resumed = dataset.start.get_stored_values(dataset.shards.info) is not None
+    if plan.fit_spec.training.int8 and request.settings.training.int8 is None and not is_resumed:
+        plan = _confirm_int8(plan, dataset)
     fit_spec = plan.fit_spec
     if isinstance(fit_spec.model.net, OperatorGraph):
         check_buffer_rules(fit_spec.model.net, plan.strategy, plan.workers)
@@ -211,6 +218,27 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     if differs and verified.training.virtual_workers is None:
         plan = replace(plan, depends_on_workers=True)
     return replace(plan, fit_spec=verified, decisions=[*plan.decisions, decision])
+
+
+def _confirm_int8(plan: FitPlan, dataset: Dataset) -> FitPlan:
+    """Return the plan in float32, unless the int8 base weights that its recipe proposes are measured to be safe."""
+
+    def switch_off(fit_spec: FitSpec) -> FitSpec:
+        return replace(fit_spec, training=replace(fit_spec.training, int8=False))
+
+    assert plan.before_replicas is not None
+    assert plan.rule_values is not None
+    objection, quantized = check_int8(plan.before_replicas, dataset)
+    if objection is None:
+        return replace(plan, quantized=quantized)
+    return replace(
+        plan,
+        fit_spec=switch_off(plan.fit_spec),
+        synchronous=plan.synchronous and switch_off(plan.synchronous),
+        before_replicas=switch_off(plan.before_replicas),
+        rule_values=replace(plan.rule_values, fit_spec=switch_off(plan.rule_values.fit_spec)),
+        decisions=[*plan.decisions, Decision(objection, {"training.int8": False})],
+    )
 
 
 def _has_plain_checkpoint(module: Any, start: StartingPoint) -> bool:

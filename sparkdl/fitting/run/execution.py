@@ -41,6 +41,7 @@ from sparkdl.fitting.run.growth import FitGrowth
 from sparkdl.fitting.run.parents import find_parent
 from sparkdl.fitting.shards.dataset import Dataset
 from sparkdl.fitting.shards.weights import add_divisor
+from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.frozen_int8 import quantize_frozen_weights
 from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
@@ -128,7 +129,7 @@ def train(
         Callbacks(plan.callbacks).start_phase("starting the workers")
         outcome.begin(run)
         # Calibration and the verdict also use the int8 matrices, so the workers never need the exact ones.
-        fit_spec = _quantize_if_int8(fit_spec)
+        fit_spec = _quantize_if_int8(fit_spec, plan.quantized)
         stack.enter_context(retain_arrays(dataset.backend, fit_spec.model.constants))
         if _is_driver_idle(plan, dataset) and plan.is_assessed and not awaits_refit(fit_spec.info):
             planned = plan.synchronous or plan.fit_spec
@@ -209,8 +210,10 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     return replace(fit_spec, training=training), run, writer
 
 
-def _quantize_if_int8(fit_spec: FitSpec) -> FitSpec:
-    return replace(fit_spec, model=quantize_frozen_weights(fit_spec.model)) if fit_spec.training.int8 else fit_spec
+def _quantize_if_int8(fit_spec: FitSpec, known: FrozenParameters | None = None) -> FitSpec:
+    if not fit_spec.training.int8:
+        return fit_spec
+    return replace(fit_spec, model=quantize_frozen_weights(fit_spec.model, known))
 
 
 def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, params: Array) -> Precision:

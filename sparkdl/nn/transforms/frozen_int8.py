@@ -51,17 +51,21 @@ class _QuantizedParameters(FrozenParameters):
         return partial(FrozenParameters, copy=False), (self._values,)
 
 
-def quantize_frozen_weights(model: Model) -> Model:
-    """Return a model with the same parameter vector, whose large frozen dense matrices are int8. It is idempotent."""
+def quantize_frozen_weights(model: Model, known: Mapping[str, Any] | None = None) -> Model:
+    """Return a model with the same parameter vector, whose large frozen dense matrices are int8. It is idempotent.
+
+    `known` holds the constants of an earlier result for the same weights, whose matrices are reused.
+    """
     frozen = model.layout.constants
+    matrices = {name: W for name, W in (known or {}).items() if isinstance(W, Int8Matrix) and name in frozen}
     outliers = {
         name: has_outliers
         for name, has_outliers in list_dense_weights(model.net, model.in_shape)
-        if isinstance(frozen.get(name), np.ndarray) and min(frozen[name].shape) >= MIN_DIM
+        if name not in matrices and isinstance(frozen.get(name), np.ndarray) and min(frozen[name].shape) >= MIN_DIM
     }
     with ThreadPoolExecutor(min(MAX_THREADS, available_cpus())) as pool:
         quantized = pool.map(_quantize_both_ways, map(frozen.get, outliers), outliers.values())
-        matrices = dict(zip(outliers, quantized, strict=True))
+        matrices |= dict(zip(outliers, quantized, strict=True))
     return replace(model, constants=_QuantizedParameters(frozen, matrices)) if matrices else model
 
 
