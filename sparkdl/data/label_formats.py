@@ -17,10 +17,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, normalize_number_or_date_strings
+from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
 
 FORMATS = (DECIMAL_POINT, DECIMAL_COMMA)
+MAX_ODD_SHARE = 0.1  # of the labels that show a format
 
 
 @dataclass
@@ -30,10 +32,12 @@ class FormatEvidence:
     Attributes:
         rows: For each format, the number of labels that fit only that one.
         ambiguous: The smallest label that the formats read differently, or "".
+        has_hundreds: Whether a label is a plain number of three digits, beside which "1.000" may be a thousand.
     """
 
     rows: Counter[str] = field(default_factory=Counter)
     ambiguous: str = ""
+    has_hundreds: bool = False
 
     def standardize(self, texts: pa.Array, preferred: str) -> pa.Array:
         """Rewrite the numbers among trimmed strings as plain numbers, and add their evidence in place."""
@@ -43,28 +47,31 @@ class FormatEvidence:
             DECIMAL_POINT: comma.null_count - either.null_count,
             DECIMAL_COMMA: point.null_count - either.null_count,
         }
-        self.merge(FormatEvidence(Counter(rows), pc.min(texts.filter(pc.not_equal(point, comma))).as_py() or ""))
+        ambiguous = pc.min(texts.filter(pc.not_equal(point, comma))).as_py() or ""
+        self.merge(FormatEvidence(Counter(rows), ambiguous, pc.match_substring_regex(texts, r"^\d{3}$").true_count > 0))
         return pc.coalesce(either, texts)
 
     def merge(self, other: FormatEvidence) -> None:
         """Add the evidence of `other`, in place."""
         self.rows += other.rows
+        self.has_hundreds |= other.has_hundreds
         self.ambiguous = min(filter(None, (self.ambiguous, other.ambiguous)), default="")
 
     def choose_format(self, fallback: str) -> str:
         """Return the format that most labels show, or `fallback` if none shows one."""
         return max(FORMATS, key=self.rows.__getitem__) if self.rows else fallback
 
-    def warn_if_guessed(self, name: str, chosen: str) -> None:
-        """Warn if there are ambiguous labels, and `chosen` is empty or some labels contradict it."""
-        if self.ambiguous and (not chosen or len(self.rows) > 1):
-            log.warning(
-                "column %r: labels such as %r may have a decimal mark or a thousands separator, and are read as %s. "
-                "If that is wrong, convert the column to numbers.",
-                name,
-                self.ambiguous,
-                float(normalize_number_or_date_strings(pa.array([self.ambiguous]), chosen or DECIMAL_POINT)[0].as_py()),
+    def check(self, name: str, chosen: str, is_stored: bool) -> None:
+        """Raise DataError if the labels leave the format of ambiguous ones open. A stored model only reports that."""
+        is_mixed = len(self.rows) > 1 and min(self.rows.values()) > MAX_ODD_SHARE * self.rows.total()
+        if self.ambiguous and (is_mixed or (not chosen and self.has_hundreds and "." in self.ambiguous)):
+            message = (
+                f"column {name!r}: labels such as {self.ambiguous!r} may have a decimal mark or a thousands separator. "
+                'Convert the column to numbers, or for a text file set data.options.decimal to "." or ",".'
             )
+            if not is_stored:
+                raise DataError(message)
+            log.warning("%s", message)
 
 
 def get_label_format(detected: Mapping[str, Any], label: str) -> str:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import re
-import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -15,10 +14,8 @@ import pyarrow.compute as pc
 
 from sparkdl._base.text import find_closest_choice
 from sparkdl._base.typing import Array, Label
-from sparkdl.data.io.normalize import normalize_string_array
+from sparkdl.data.io.normalize import normalize_string
 from sparkdl.errors import DataError
-
-log = logging.getLogger(__name__)
 
 MIN_SIMILARITY = 0.7  # difflib ratio above which a label may be a typo of another
 TYPE_NAMES = {bool: "boolean", int: "integer", float: "float", str: "string"}
@@ -26,18 +23,35 @@ MAX_NAMED = 5  # labels shown in a message
 MAX_TYPO_ROWS = 10
 MIN_FREQUENCY_RATIO = 100  # how many times more frequent the intended label is than its typo
 MAX_COMPARED = 100  # with more classes, the pairwise search for typos is skipped
+CASED = re.compile(r"(?!No|Ok)[A-Z][a-z]|(?i:.|((\w)\2)+)")  # such as the element Co, a letter, or the genotype AaBb
+INITIALS = {*"ynmft"}  # of yes and no, male and female, or true and false
+
+
+def _fold_spellings(labels: Iterable[str]) -> list[str]:
+    """Return a key for each label that ignores outer spaces, a final period and, unless it has a meaning, the case."""
+    texts = [re.sub(r"(?<=\w)\.$", "", normalize_string(label)) for label in labels]
+    are_initials = INITIALS.issuperset(map(str.lower, texts))
+    return [text if CASED.fullmatch(text) and not are_initials else text.casefold() for text in texts]
+
+
+def merge_spellings(rows_per_label: Mapping[Any, int]) -> dict[Any, int]:
+    """Add up the rows of labels such as "Yes" and "yes ", under their most frequent spelling without outer spaces."""
+    if not all(isinstance(label, str) for label in rows_per_label):
+        return dict(rows_per_label)
+    labels = sorted(rows_per_label, key=lambda label: (label != label.strip(), -rows_per_label[label], label))
+    names: dict[str, str] = {}
+    merged = Counter[str]()
+    for label, key in zip(labels, _fold_spellings(labels), strict=True):
+        merged[names.setdefault(key, label)] += rows_per_label[label]
+    return dict(merged)
 
 
 def find_label_typos(rows_per_label: Mapping[Any, int]) -> Iterator[str]:
     """Yield a warning for each label that looks misspelled. `rows_per_label` maps each label to its row count."""
     texts = {label: count for label, count in rows_per_label.items() if isinstance(label, str)}
-    if padded := [label for label in texts if label != label.strip()]:
-        yield f"some labels begin or end with whitespace, such as {min(padded)!r}. Trim them if that is unintended."
-    spellings: dict[str, str] = {}
     for label, count in sorted(texts.items(), key=lambda item: (-item[1], item[0])):
-        folded = unicodedata.normalize("NFKC", label).casefold().strip(" .")
-        similar = spellings.setdefault(folded, label) if len(folded) > 1 else label
-        if similar == label and count <= MAX_TYPO_ROWS and len(texts) <= MAX_COMPARED:
+        similar = label
+        if count <= MAX_TYPO_ROWS and len(texts) <= MAX_COMPARED:
             common = [other for other, more in texts.items() if more >= MIN_FREQUENCY_RATIO * count]
             frequent = [other for other in common if other != label and not _differ_in_meaning(label, other)]
             similar = find_closest_choice(label, frequent, cutoff=MIN_SIMILARITY) or label
@@ -159,21 +173,20 @@ class LabelMap:
         if not self.grows or any(self.type(label) != label for label in new):
             self.encode(distinct, rows=np.array([labels[label] for label in distinct.tolist()]))  # raises if unknown
             return self
-        self._check_new_spellings(new, has_known_labels=len(new) < len(distinct))
+        if len(new) == len(distinct):
+            self._check_new_spellings(new)
+        new = sorted(merge_spellings({label: labels[label] for label in new}))
         return LabelMap((*self.classes, *(self.type(label) for label in new)))
 
-    def _check_new_spellings(self, new: list[Any], has_known_labels: bool) -> None:
-        """Raise DataError if the labels are the classes in another spelling, and warn if only some of them are."""
+    def _check_new_spellings(self, new: list[Any]) -> None:
+        """Raise DataError if labels, none of which is known, are the classes' indices or differ only in case."""
         known = {str(label).strip().casefold(): label for label in self.classes}
-        if not has_known_labels and not any(map(str.isdigit, known)):
+        if not any(map(str.isdigit, known)):
             known |= {str(index): label for index, label in enumerate(self.classes)}
         twins = {label: known[key] for label in new if (key := str(label).strip().casefold()) in known}
         if not twins:
             return
         renaming = ", ".join(f"{label!r} to {twin!r}" for label, twin in list(twins.items())[:MAX_NAMED])
-        if has_known_labels:
-            log.warning("new classes resemble those of the model. If they are the same, rename %s", renaming)
-            return
         raise DataError(
             f"The labels must be spelled as in the training data, {self.label_preview}; got other spellings. Rename "
             f"them, such as {renaming}. A fit without weights trains a new head."
@@ -214,9 +227,11 @@ class LabelMap:
             raise self._build_type_error("strings")
         labels, classes = pa.array(raw_labels, pa.string()), pa.array(self.classes, pa.string())
         position = pc.index_in(labels, classes)
-        if position.null_count:  # labels from text files are normalized, but those from other sources are not
-            normalized = pc.index_in(normalize_string_array(labels), normalize_string_array(classes))
-            position = pc.coalesce(position, normalized)
+        if position.null_count:
+            others = labels.filter(position.is_null()).drop_null().unique()
+            keys = pa.array(_fold_spellings([*classes.to_pylist(), *others.to_pylist()]), pa.string())
+            twins = pc.index_in(keys[len(classes) :], keys[: len(classes)])
+            position = pc.coalesce(position, twins.take(pc.index_in(labels, others)))
         return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
 
     def _encode_numeric_labels(self, raw_labels: Array) -> Array:

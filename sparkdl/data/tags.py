@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -18,8 +17,6 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.text_labels import SEPARATORS, find_rows_with, is_missing_tag_list, measure_multi_hot, split_tags
 from sparkdl.errors import ConfigError
-
-log = logging.getLogger(__name__)
 
 
 def list_separators(spec: DataSpec) -> str:
@@ -86,7 +83,7 @@ def _parse_tag_lists(
 def reuse_multilabel_classes(spec: DataSpec, initial_model_spec: DataSpec) -> DataSpec:
     """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order.
 
-    The initial model also decides whether spaces separate tags.
+    New tags follow them. The initial model also decides whether spaces separate tags.
     """
     if not (spec.tags and initial_model_spec.tags):
         return spec
@@ -100,9 +97,9 @@ def reuse_multilabel_classes(spec: DataSpec, initial_model_spec: DataSpec) -> Da
     new = [tag for tag in tags if str(tag) not in known]
     if len(new) == len(tags):
         raise ConfigError(
-            "Fine-tuning cannot add multi-label classes, and the initial model predicts none of the tags in the new "
-            f"data, such as {new[0]!r}. Train from scratch."
+            "The initial model must know some of the tags in the new data; got only others, such as "
+            f"{new[0]!r}. Spell them as in its training data, or train from scratch."
         )
-    if new:
-        log.warning("fine-tuning ignores %d new tag(s), such as %r. Train from scratch to add them", len(new), new[0])
-    return replace(spec, tags=initial_model_spec.tags)
+    if isinstance(initial_model_spec.tags[0], str):
+        new = list(map(str, new))
+    return replace(spec, tags=(*initial_model_spec.tags, *new))

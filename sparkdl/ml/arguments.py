@@ -124,7 +124,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     has_classes = isinstance(choose_task(spec, loss), Classification) and not is_torch_module(network)
     return {
         "net": network,
-        "spec": spec,
+        "spec": replace(spec, task="classification") if has_classes and spec.task == "classification" else spec,
         "classes": _list_declared_classes(df, spec.label, values) if has_classes else None,
         "loss": loss,
         "optimizer": optimizer,

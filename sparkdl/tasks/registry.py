@@ -267,7 +267,8 @@ def predicts_probabilities(loss: Loss | None) -> bool:
 
 def attach_task(spec: DataSpec, task: Task) -> DataSpec:
     """Return `spec` with the task object in place of its name, so that the executors receive the task."""
-    return replace(spec, task=None if task in IMPLIED_BY_LOSS else task)
+    implied = spec.task if spec.declares_classification else None
+    return replace(spec, task=implied if task in IMPLIED_BY_LOSS else task)
 
 
 def get_task(data: DataInfo, loss: Loss | None = None) -> Task:

@@ -157,6 +157,8 @@ def _choose_decoding(spec: DataSpec, rows: Rows) -> DataSpec:
         if colors_repeat and have_conflicts(swatches):
             log.info("the palettes of the masks differ, so each color is one class. See data.palette")
             spec = add_guesses(spec, palette="colors")
+        elif have_conflicts(swatches):
+            spec = add_guesses(spec, palette="indices")
     return spec
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -27,10 +26,7 @@ from sparkdl.tasks.lifecycle import StoredClasses
 from sparkdl.tasks.positions import PositionClasses
 from sparkdl.train.metrics import MeanIoU
 
-log = logging.getLogger(__name__)
-
 SHOWN_IMAGES = 6
-VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
 MASK_TYPE = pa.list_(pa.list_(pa.int32()))
 
 
@@ -53,14 +49,6 @@ class Segmentation(PositionClasses):
         return spec
 
     def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
-        marks = [label for label in data.classes if label == VOID or int(label) < 0]
-        if marks and len(data.classes) > 2 and data.spec.unlabelled is None:
-            log.warning(
-                "the masks have %d classes, including %d. If that value marks unlabeled pixels, set data.unlabelled "
-                "to that value. If the masks have smoothed edges, round them to their classes",
-                len(data.classes),
-                marks[0],
-            )
         inner, data = super().adapt_loss(loss, net, data)
         if (whole := PerPixel(inner, channels_first=True)).takes_masks:
             return whole, data
@@ -90,7 +78,10 @@ class Segmentation(PositionClasses):
         if spec.unlabelled is not None and skips_pixels(loss, channels, spec.unlabelled):
             loss = replace(loss, ignore_index=spec.unlabelled)
         elif spec.unlabelled is not None:
-            log.warning("the loss does not skip the value %d, so it gets such pixels as class 0", spec.unlabelled)
+            raise ConfigError(
+                f"The loss must skip the unlabeled pixels; got one that reads the value {spec.unlabelled}. Pass "
+                f"ignore_index={spec.unlabelled} to it, or mask those pixels inside it."
+            )
         link: Link = "identity" if gives_probabilities else "softmax" if channels > 1 else "sigmoid"
         return replace(loss, target="classes", link=link, from_logits=True, comparable=True, predicted=None)
 

@@ -10,7 +10,7 @@ import operator
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -202,9 +202,15 @@ def select_own_outputs(info: DataInfo, encoder: Encoder, loss: object = None) ->
             return own.W * [0, 1], own.b * [0, 1]
         return (own.W, own.b) if isinstance(loss, BinaryCrossEntropy) and math.prod(info.target_shape) == 1 else None
     is_named = all(isinstance(each, str) for each in labels)
-    if not (labels and {*labels} <= {*own.labels} and (is_named or len(labels) == len(own.labels))):
+    if not (labels and (is_named or len(labels) == len(own.labels))):
         return None
-    kept = list(map(own.labels.index, labels))
+    index: dict[Any, int] = {
+        label.strip().casefold(): k for k, label in enumerate(own.labels) if isinstance(label, str)
+    }
+    index |= {label: k for k, label in enumerate(own.labels)}
+    kept = [index.get(label, index.get(str(label).strip().casefold() if is_named else None, -1)) for label in labels]
+    if -1 in kept or len(set(kept)) < len(kept):
+        return None
     return own.W[:, kept], own.b[kept]
 
 

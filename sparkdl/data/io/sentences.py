@@ -67,8 +67,10 @@ def detect_sentences(
             return None
         # The label of an ordinary table may also be mostly "O".
         if not (is_certain or are_entity_tags(labels) or any(map(WORDS_NAME.fullmatch, names))):
-            state.warnings.add('is read as a table. If its blank lines end sentences, set the task "tagging".')
-            return None
+            raise DataError(
+                f"{state.path} may be a table or tagged sentences, so it needs a task; got none. If its blank lines "
+                'end sentences, set task="tagging". For a table, set task="classification".'
+            )
         header = next(number for number, line in enumerate(lines, 1) if _split_line(line, sep) == first)
         return replace(layout, word_sep=sep, names=tuple(names), skip_lines=header, splittable=False)
     # A label such as "_c2" names a column of a table without a header.

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import pyarrow as pa
 
 from sparkdl.data.io.arrow import (
@@ -14,6 +17,7 @@ from sparkdl.data.io.arrow import (
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.label_kinds.base import LabelBatch, LabelKind
 from sparkdl.data.label_kinds.numbers import get_label_type, read_scalars
+from sparkdl.data.labels import LabelMap, merge_spellings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.storage_fields import (
     StorageField,
@@ -43,6 +47,10 @@ class Classes(LabelKind):
         if is_integral_type(kind):
             return StorageField((name,), "int", "int64")
         return StorageField((name,), "float", "float64")
+
+    def fit_classes(self, spec: DataSpec, counts: Mapping[Any, int], known: LabelMap | None) -> LabelMap:
+        is_literal = known is not None or spec.label in spec.text
+        return super().fit_classes(spec, counts if is_literal else merge_spellings(counts), known)
 
     def read(self, batch: LabelBatch) -> pa.Array:
         name = batch.storage.name

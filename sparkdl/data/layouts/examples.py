@@ -14,7 +14,7 @@ from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import matching
 from sparkdl.data.layouts.contents import IMAGES, OWN_COLUMNS, TEXTS, is_litter
 from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match
-from sparkdl.data.layouts.words import find_only_sibling, is_jpeg, names_masks, remove_roles
+from sparkdl.data.layouts.words import find_only_sibling, names_masks, remove_roles
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.storage.files import Files
@@ -75,7 +75,7 @@ def list_examples(
     found = match.labels if match else {}
     has_masks = match is not None and match.label == MASK
     masks = set(found.values()) if has_masks else listing.masks
-    if match and match.label == LABEL and (look_alikes := _review_look_alikes(listing, found, info)):
+    if info and match and match.label == LABEL and (look_alikes := _review_look_alikes(listing, found, info)):
         masks = masks | look_alikes
         found = {path: name for path, name in found.items() if path not in masks}
     paths = [path for path in listing.examples if path in found or not (labels or path in masks)]
@@ -87,41 +87,15 @@ def list_examples(
         log.warning("skipping %d segmentation mask(s) in %s, such as %s. %s", len(masks), listing, min(masks), advice)
     rows = {path: found.get(path) for path in paths}
     report_skipped(listing, match if labels else None, set(listing.paths) - rows.keys() - masks)
-    if labels and match and (merged := matching.find_merged_folders(match)):
-        log.warning(
-            "the classes of %s are its first subfolders, so %d deeper folders are merged, such as %s. If those are "
-            "the classes, move them up",
-            listing,
-            len(merged),
-            " and ".join(merged[:2]),
-        )
-    if labels and match and (mask := matching.find_mask_among_classes(match)):
-        log.warning('the folders of %s are read as classes. If %s is a mask, name the label "mask"', listing, mask)
     feature, label = _name_columns(listing.contents, has_masks, spec, info)
     return Examples(listing.root, rows, feature, label if found else None, has_masks)
 
 
-def _review_look_alikes(listing: Listing, labels: Mapping[str, str], info: DataInfo | None) -> set[str]:
-    """Return the mask-like images to skip because their label is not a class of the trained model `info`.
-
-    Without a trained model, only warn about such images and return an empty set.
-    """
-    look_alikes = listing.masks_and_look_alikes[1]
-    if info is not None:
-        classes = set(map(str, info.classes))
-        has_classes = not classes.isdisjoint(labels.values())
-        return {path for path in look_alikes if has_classes and labels.get(path) not in classes}
-    photos = {posixpath.splitext(path)[0] for path in labels if is_jpeg(path)}
-    twins = {path for path in labels if not is_jpeg(path) and posixpath.splitext(path)[0] in photos}
-    if doubtful := twins or look_alikes:
-        log.warning(
-            "%d image(s) in %s, such as %s, resemble masks, but are read as examples of a class. Name each mask after "
-            'its photo, as 1_mask.png beside 1.jpg. Then label="label" skips the masks, and label="mask" predicts them',
-            len(doubtful),
-            listing,
-            min(doubtful),
-        )
-    return set()
+def _review_look_alikes(listing: Listing, labels: Mapping[str, str], info: DataInfo) -> set[str]:
+    """Return the mask-like images to skip because their label is not a class of the trained model `info`."""
+    classes = set(map(str, info.classes))
+    has_classes = not classes.isdisjoint(labels.values())
+    return {path for path in listing.masks_and_look_alikes[1] if has_classes and labels.get(path) not in classes}
 
 
 def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing, Match] | None:

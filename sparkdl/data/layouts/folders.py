@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import posixpath
+import re
 from typing import Any, NamedTuple
 
 from sparkdl.data.io.files import list_local_folder
 from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts.contents import IMAGES, is_table_folder
 from sparkdl.data.layouts.examples import FEATURES, find_masks_nearby, report_skipped
-from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match, choose_layout, explain_refusal
+from sparkdl.data.layouts.matching import (
+    LABEL,
+    MASK,
+    Listing,
+    Match,
+    choose_layout,
+    explain_refusal,
+    find_mask_among_classes,
+    find_merged_folders,
+)
 from sparkdl.data.layouts.named_files import TABLE_NAME
+from sparkdl.data.layouts.words import find_split, is_jpeg
 from sparkdl.errors import DataError
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import open_filesystem
@@ -75,9 +87,32 @@ def describe_folder(path: str, spark: Any = None, *, label: object = None) -> Fo
         _report_unused(listing, match)
     if "train" not in paths:
         raise DataError(f"{listing} must have a training split; got {description}. Pass the path of one split.")
+    if match.label == LABEL and (doubt := _doubt_classes(match)):
+        if label is None:
+            raise DataError(
+                f'{listing} needs a label, because it has {doubt}. For its first subfolders, set label="label".'
+            )
+        log.warning("the first subfolders of %s are read as classes, although it has %s", listing, doubt)
     features = (FEATURES[listing.contents],) if match.label else ()
     splits = (paths["train"], paths.get("valid"), paths.get("test"))
     return FolderContents(description, *splits, match.label, TASKS[match.label], features, listing.contents == IMAGES)
+
+
+def _doubt_classes(match: Match) -> str:
+    """Describe the signs that class folders hold masks or finer classes, or return ""."""
+    photos = {posixpath.splitext(path)[0] for path in match.labels if is_jpeg(path)}
+    twins = [path for path in match.labels if not is_jpeg(path) and posixpath.splitext(path)[0] in photos]
+    if mask := min(twins) if 4 * len(twins) >= len(photos) > 0 else find_mask_among_classes(match):
+        return (
+            f'{mask}, which may be a mask. To predict masks, set label="mask", and name each after its photo, as '
+            "1_mask.png beside 1.jpg"
+        )
+    train = f"{match.splits['train']}/" if "train" in match.splits else ""
+    deeper = find_merged_folders(match._replace(labels={k: v for k, v in match.labels.items() if k.startswith(train)}))
+    names = set(map(posixpath.basename, deeper))
+    if len(deeper) >= 2 * len(names) > 2 and not any(re.search(r"\d", name) or find_split(name) for name in names):
+        return f"deeper folders such as {' and '.join(deeper[:2])}. If those are the classes, move them up"
+    return ""
 
 
 def _list(path: str, spark: Any) -> tuple[Listing | None, Files | None]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -17,13 +16,13 @@ from sparkdl.errors import DataError
 if TYPE_CHECKING:
     from sparkdl.data.spec import DataSpec
 
-log = logging.getLogger(__name__)
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 FEATURES = "features"
 LABEL = "label"
+CLASS_INDEX = "class_index"  # the label column that is made from one-hot rows
 MAX_BATCH_VALUES = 1 << 24  # far below what the 32-bit offsets of a list can address
 
 
@@ -57,9 +56,14 @@ def name_labels(y: Any) -> list[str]:
     y = np.asarray(y)
     if y.ndim != 2 or y.shape[1] == 1:
         return [LABEL]
-    if np.isin(y, (0, 1)).all() and (y.sum(axis=1) == 1).all():
-        log.warning("y looks one-hot encoded, but its columns are independent labels. For classes, pass y.argmax(1)")
     return [f"{LABEL}_{i}" for i in range(y.shape[1])]
+
+
+def is_one_hot(y: Any) -> bool:
+    """Return whether `y` is a matrix without column names that has a single 1 among the zeros of each row."""
+    if hasattr(y, "columns") or (y := np.asarray(y)).ndim != 2:
+        return False
+    return bool(y.shape[1] > 1 and np.isin(y, (0, 1)).all() and (y.sum(axis=1) == 1).all())
 
 
 def convert_array_pair(pair: tuple[Any, Any], spec: DataSpec) -> pa.Table:
@@ -79,6 +83,8 @@ def convert_array_pair(pair: tuple[Any, Any], spec: DataSpec) -> pa.Table:
         raise DataError(f"x and y must have the same number of rows; got {table.num_rows:,} and {len(labels):,}.")
     if labels.shape[1:] == (1,):
         labels = labels[:, 0]
+    elif spec.label == CLASS_INDEX and is_one_hot(labels):
+        labels = labels.argmax(axis=1)
     for name, column in _split_columns("y", labels, list(spec.label_columns) or [LABEL]).items():
         if name in table.column_names:
             raise DataError(f"x must not contain the label; got the column {name!r}. Drop it from x, or rename y.")

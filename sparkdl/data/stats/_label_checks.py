@@ -12,57 +12,51 @@ from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
 
-MAX_NUMERIC_CLASSES = 100  # more numeric labels than this suggest a regression target
-MAX_IRREGULAR_CLASSES = 20  # the same for numbers among text labels, and for one-row classes
-KEEP_CLASSES = "If they are class names, list the column in data.text."
+MAX_IRREGULAR_CLASSES = 20  # more numbers than this may be amounts, and more one-row classes may be identifiers
+MIN_DENSITY = 0.8  # share of the class numbers that occur
+MAX_FIRST_NUMBER = 3  # the first classes may be absent too
 
 
 def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> None:
-    """Warn if the labels look like numbers, tag lists or identifiers. Raise DataError if the model would be useless."""
-    labels = list(rows_per_label)
-    if not isinstance(labels[0], str):
-        _check_numeric_labels(spec, labels)
-    elif spec.label not in spec.text:
-        _check_text_labels(spec, rows_per_label)
-
-
-def _check_numeric_labels(spec: DataSpec, labels: Collection[Any]) -> None:
-    is_counted = any(set(labels) == set(range(start, start + len(labels))) for start in (0, 1))
-    if len(labels) <= (MAX_NUMERIC_CLASSES if is_counted else spec.reading.max_irregular_classes):
+    """Raise DataError for labels that are no classes, or that may be amounts or tags and have no declared task."""
+    if spec.label in spec.text:
         return
-    remedy = 'For regression, use a loss such as "mse".'
-    if any(isinstance(label, float) and not label.is_integer() for label in labels):
-        raise DataError(
-            f"column {spec.label!r} has {len(labels):,} different values, with fractions, and each would be a class. "
-            f"{remedy} For classification, convert the labels to strings."
-        )
-    log.warning(
-        "column %r has %s different numbers, each treated as a class. %s", spec.label, f"{len(labels):,}", remedy
-    )
-
-
-def _check_text_labels(spec: DataSpec, rows_per_label: Mapping[str, int]) -> None:
     labels = sorted(rows_per_label)
-    single = [label for label in labels if rows_per_label[label] == 1]
-    tags = 'set data.task = "multilabel"'
-    if len(labels) > MAX_IRREGULAR_CLASSES and (parts := split_numbers_and_words(labels)):
-        cause = 'They are numbers stored as text: for regression, set data.task = "regression"'
-        if words := ", ".join(map(repr, parts[1][:MAX_NAMED])):
-            cause += f', and correct {words} or drop such rows with data.handle_invalid = "skip"'
-    elif look_like_tag_lists(labels) or weigh_spaces(labels) >= Evidence.LIKELY:
-        cause = f"They look like lists of tags, such as {max(labels, key=len)[:80]!r}: to predict each tag, {tags}"
-    elif len(single) > MAX_IRREGULAR_CLASSES:
-        cause = (
-            f"One row, as for {single[0][:80]!r}, is too few to learn a class: check data.label, merge rare classes, "
-            f"remove units from numbers, or for lists of tags {tags}"
+    start = f"column {spec.label!r} has {len(labels):,} different values"
+    is_many = len(labels) > spec.reading.max_irregular_classes
+    if is_many and any(isinstance(label, float) and not label.is_integer() for label in labels):
+        raise DataError(
+            f'{start}, with fractions, and each would be a class. For regression, use a loss such as "mse". For '
+            "classification, convert the labels to strings."
         )
-    else:
-        return
-    message = (
-        f"column {spec.label!r} has {len(labels):,} different labels ({len(single):,} with one row), each treated as a "
-        f"class. {cause}. {KEEP_CLASSES}"
-    )
-    is_hopeless = len(single) > max(MAX_IRREGULAR_CLASSES, sum(rows_per_label.values()) / 2)
-    if is_hopeless and spec.reading.checks_labels:
-        raise DataError(message)
-    log.warning("%s", message)
+    if not spec.declares_classification and spec.reading.checks_labels and (other := suggest_other_task(labels)):
+        raise DataError(f'{start}, and each would be a class. {other}. For classes, set data.task = "classification".')
+    single = [label for label in labels if rows_per_label[label] == 1]
+    if isinstance(labels[0], str) and len(single) > MAX_IRREGULAR_CLASSES:
+        message = (
+            f"{start} ({len(single):,} with one row). One row, as for {single[0][:80]!r}, is too few to learn a class: "
+            "check data.label, or merge rare classes. If they are class names, list the column in data.text."
+        )
+        if 2 * len(single) > sum(rows_per_label.values()) and spec.reading.checks_labels:
+            raise DataError(message)
+        log.warning("%s", message)
+
+
+def are_class_numbers(labels: Collection[float]) -> bool:
+    """Return whether distinct integers count from 0 or 1, with at most a few gaps."""
+    return min(labels) >= 0 and len(labels) >= MIN_DENSITY * max(labels) and min(labels) <= MAX_FIRST_NUMBER
+
+
+def suggest_other_task(labels: Collection[Any]) -> str:
+    """Return advice if distinct labels look like amounts or lists of tags, or else ""."""
+    is_many = len(labels) > MAX_IRREGULAR_CLASSES
+    regression = 'For regression, set data.task = "regression"'
+    if not all(isinstance(label, str) for label in labels):
+        return regression if is_many and not are_class_numbers(labels) else ""
+    if is_many and (parts := split_numbers_and_words(labels)):
+        if words := ", ".join(map(repr, parts[1][:MAX_NAMED])):
+            return f'{regression}, and correct {words} or drop such rows with data.handle_invalid = "skip"'
+        return "" if all(map(str.isdecimal, labels)) and are_class_numbers(parts[0]) else regression
+    if look_like_tag_lists(labels) or weigh_spaces(labels) == Evidence.CLEAR:
+        return f'To predict each tag of a list such as {max(labels, key=len)[:80]!r}, set data.task = "multilabel"'
+    return ""

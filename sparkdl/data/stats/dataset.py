@@ -18,6 +18,7 @@ from sparkdl.data.label_kinds.base import to_matrix
 from sparkdl.data.label_kinds.selection import get_label_kind
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import (
     NOTICES,
     OUTSIDE_DOMAIN,
@@ -37,6 +38,7 @@ from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text_labels import NOT_A_NUMBER
 from sparkdl.data.vision.masks import Swatch, have_conflicts
+from sparkdl.errors import DataError
 
 log = get_reader_logger(__name__)
 
@@ -118,11 +120,13 @@ class DatasetStats:
             found = self.found.pop((column, notice))
             if notice != UNSCALED or spec.reading.preserves_images:
                 log.warning("column %r: %d row(s) %s. First example: %s", column, found.rows, notice, found.text)
-        if spec.palette is None and have_conflicts(self._swatches):
-            log.warning(
-                "column %r: the palettes of the masks differ, and their indices are read as classes. If one color is "
-                'one class, train with data.palette = "colors". Otherwise set it to "indices"',
-                spec.label,
+
+    def _check_palettes(self, spec: DataSpec) -> None:
+        """Raise DataError if the palettes of the masks differ, and the spec does not say what a class is."""
+        if spec.palette is None and spec.reading.preserves_images and have_conflicts(self._swatches):
+            raise DataError(
+                f"column {spec.label!r}: the palettes of the masks differ. If one color is one class, set "
+                'data.palette = "colors". Otherwise set it to "indices".'
             )
 
     def update_from_batch(

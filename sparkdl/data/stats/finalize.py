@@ -15,7 +15,7 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.label_kinds.selection import get_label_kind
-from sparkdl.data.labels import LabelMap, find_label_typos
+from sparkdl.data.labels import LabelMap, find_label_typos, merge_spellings
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 
 SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
 SKEW_SIGMAS = 6.0  # and by this many standard deviations
+VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
+MAX_ABSENT_CLASSES = 30  # of a data set whose masks are used in part
 NO_ROWS = "the data have no rows. Check the data path and any row filter or date range applied to the input."
 
 
@@ -73,7 +75,8 @@ def build_data_info(
         if handle.stats:  # else another handle carries them
             stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
-    label_format = _settle_label_format(stats, packing)
+    is_new = preprocess is None
+    label_format = _settle_label_format(stats, packing, not is_new)
     if isinstance(chat := spec.columns.get(spec.features[0]), Chat) and getattr(preprocess, "grows", True):
         chat.check_training_rows(stats.truncated, stats.rows, is_new=preprocess is None)
     stats._log_notices(packing)
@@ -100,6 +103,10 @@ def build_data_info(
     if packing.features.kind == "table":
         preprocess = _fit_tabular_encoder(packing, stats, preprocess, value_counts)
         shape = preprocess.shape
+    if spec.has_masks and is_new:
+        stats._check_palettes(spec)
+    if spec.has_masks and labels is None:
+        spec = _drop_void_class(stats, spec)
     labels = _fit_label_map(stats, spec, labels) if spec.target == "classes" else None
     return DataInfo(
         spec,
@@ -232,6 +239,19 @@ def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str
     return summary.partition(" (")[0]  # the model stores it, and the reasons may quote values
 
 
+def _drop_void_class(stats: DatasetStats, spec: DataSpec) -> DataSpec:
+    """Make 255 or a negative value unlabeled, in `stats` too, if it stands apart from the masks' class numbers."""
+    counts = stats.labels or {}
+    marks = [label for label in counts if label == VOID or label < 0]
+    others = counts.keys() - marks
+    is_apart = len(others) > 1 and max(others) < min(VOID - 1, 2 * len(others) + MAX_ABSENT_CLASSES)
+    if spec.unlabelled is not None or len(marks) != 1 or not is_apart:
+        return spec
+    log.info("the mask value %d marks unlabeled pixels. To learn it as a class, list it in `classes`", marks[0])
+    del counts[marks[0]]
+    return replace(spec, unlabelled=marks[0])
+
+
 def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
     if stats.labels is None:
         raise DataError(
@@ -242,12 +262,12 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
     if labels is None and kind.list_row_labels(spec):
         rows = stats.labels | {label: extent.rows for label, extent in stats._label_stats.extents.items()}
         check_class_labels(spec, rows)
-        for typo in find_label_typos(rows):
+        for typo in find_label_typos(rows if spec.label in spec.text else merge_spellings(rows)):
             log.warning("column %r: %s", spec.label, typo)
     return kind.fit_classes(spec, stats.labels, labels)
 
 
-def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec) -> str:
+def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec, is_stored: bool) -> str:
     """Return the number format of the training labels, or "". Raise RereadError if text labels were misread."""
     found = stats._label_stats
     name = packing.spec.label_name
@@ -255,24 +275,23 @@ def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec) -> str:
         _reread(corrections, f"column {name!r} has thousands separators or decimal commas. Convert it to numbers.")
     chosen = found.choose_formats(packing._corrections.known_label_format)
     for evidence, label_format in zip(found.formats, chosen, strict=True):
-        evidence.warn_if_guessed(name, label_format)
+        evidence.check(name, label_format, is_stored)
     return chosen[0]
 
 
 def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: LabelMap | None) -> tuple[str, ...]:
-    """Return the missing-value markers to skip among the class labels. Warn of markers that become classes."""
+    """Return the missing-value markers to skip among the class labels. Raise DataError if they would be classes."""
     spec = packing.spec
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
     if spec.reading.checks_labels and spec.handle_invalid == "skip":
         return tuple(markers)
-    if markers and known is None:
-        log.warning(
-            "column %r has the missing-value marker %s as a label, which becomes a class. Drop such rows with "
-            'data.handle_invalid = "skip". If it is a real class, list the column in data.text.',
-            spec.label,
-            " and ".join(map(repr, markers)),
+    if markers and known is None and spec.reading.checks_labels:
+        raise DataError(
+            f"column {spec.label!r} must have a class in each row; got the missing-value marker "
+            f'{" and ".join(map(repr, markers))}. Drop such rows with data.handle_invalid = "skip". If it is a real '
+            f'class, set data.text = ["{spec.label}"].'
         )
     return ()
 
@@ -308,10 +327,12 @@ def _summarize_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | No
         return LabelSummary()
     if labels is None or stats.labels is None:
         return LabelSummary(tag_rows=tuple(found.tag_rows[k] for k in range(len(spec.tags))))
+    known = set(labels.classes)  # without their other spellings
+    extents = {label: extent for label, extent in found.extents.items() if label in known}
     shares = dict(sorted(found.compute_weight_shares().items()))
     return LabelSummary(
         weighted_rows=tuple((stats.weighed * _sum_by_class(shares, labels)).tolist()) if shares else (),
-        can_select_epoch=not valid_rows or check_validation_classes(spec, found.extents, stats.labels),
+        can_select_epoch=not valid_rows or check_validation_classes(spec, extents, stats.labels),
     )
 
 

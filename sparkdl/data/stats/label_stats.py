@@ -112,14 +112,14 @@ class LabelStats:
             own.merge(others)
 
     def to_json(self) -> list[Any]:
-        formats = [(sorted(each.rows.items()), each.ambiguous) for each in self.formats]
+        formats = [(sorted(each.rows.items()), each.ambiguous, each.has_hundreds) for each in self.formats]
         return [*(sorted(each.items()) for each in (self.extents, self.tag_rows, self._weights)), formats]
 
     @classmethod
     def from_json(cls, data: list[Any]) -> LabelStats:
         extents, tag_rows, weights, formats = data
         new = cls()
-        new.formats = [FormatEvidence(Counter(dict(rows)), ambiguous) for rows, ambiguous in formats]
+        new.formats = [FormatEvidence(Counter(dict(rows)), *signs) for rows, *signs in formats]
         new.extents = {label: ClassExtent(*extent) for label, extent in extents}
         new.tag_rows.update(dict(tag_rows))
         new._weights.update(dict(weights))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -17,10 +18,12 @@ from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.source.base import Source
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats._label_checks import suggest_other_task
 from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
 from sparkdl.fitting.arguments.hints import ColumnHints
 from sparkdl.fitting.guesses.choice import choose
+from sparkdl.fitting.guesses.class_numbers import holds_classes
 from sparkdl.fitting.guesses.config import InferredConfig
 from sparkdl.fitting.guesses.features import order_texts
 from sparkdl.fitting.guesses.label_detection import detect_task
@@ -32,6 +35,7 @@ from sparkdl.fitting.guesses.reading import sample_and_profile
 from sparkdl.fitting.guesses.row_ids import is_row_id
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.tasks import Task
+from sparkdl.tasks.registry import CLASSIFICATION
 
 log = logging.getLogger(__name__)
 
@@ -56,10 +60,12 @@ def infer_config(source: Source, data: DataConfig, given: Selection) -> tuple[In
     if given.reads_table and not given.features and len(columns) > 1:
         open_columns = (each for each in columns if each.name not in (*given.declared, *given.stored_features))
         given = given._replace(row_ids=[c.name for c in open_columns if is_row_id(c, sample[c.name], source)])
-    task = None
+    task, is_declared = None, False
     if given.label_kind is None and given.unlabeled_task is None:
-        task = _infer_task(source, sample, spec, given)
+        task, is_declared = _infer_task(source, sample, columns, spec, given)
     config = _report(choose(columns, task, data, given))
+    if is_declared:
+        config = replace(config, task=CLASSIFICATION.name)
     profiles = {column.name: column for column in columns if column.name in config.features}
     is_scaled = "mean" in config.options and not given.shape  # images are also measured for their augmentations
     return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled=is_scaled)
@@ -133,15 +139,18 @@ def _list_leaves(name: str, dtype: pa.DataType, ignored: Collection[str]) -> lis
     return [leaf for path, kind in kept.items() for leaf in _list_leaves(path, kind, ignored)]
 
 
-def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selection) -> Task:
+def _infer_task(
+    source: Source, sample: pa.Table, columns: Sequence[ColumnProfile], spec: DataSpec, given: Selection
+) -> tuple[Task, bool]:
     """Infer the task, such as classification or regression, from the label column.
 
+    Also return whether the spec must name the task, because the classes resemble amounts or tags.
     The data may be sorted by label, so the distinct labels of all rows are read unless `sample` is conclusive.
     """
     label = sample[spec.label_columns[0]]
     dtype = get_logical_type(label.type)
     if is_list(dtype):
-        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task)
+        return infer_task(spec, dtype, map(pa.ChunkedArray.to_pylist, [label]), given.task), False
     count = None if given.earlier_features else partial(source.count_rows, spec.label_columns)
     # A resumed run may have read prices as classes.
     family = given.task or (given.resumed_task if is_text(dtype) and given.resumed_task == "classification" else None)
@@ -151,4 +160,17 @@ def _infer_task(source: Source, sample: pa.Table, spec: DataSpec, given: Selecti
         batches = ()
     elif pa.types.is_integer(dtype) or any(float(value) % 1 > 0 for value in sampled):
         batches = itertools.chain([sampled], batches)  # which may imply regression, whatever the other rows hold
-    return infer_task(spec, dtype, batches, family, count_rows=count)
+    seen: set[Any] = set()
+
+    def read_batches() -> Iterator[Sequence[Any]]:
+        for batch in batches:
+            seen.update(batch)
+            yield batch
+
+    def are_classes(read_labels: Callable[[], set[Any]]) -> bool:
+        if given.resumed_features:
+            return given.resumed_task == "classification"
+        return holds_classes(spec.label_name, sample, columns, given.modality, read_labels)
+
+    task = infer_task(spec, dtype, read_batches(), family, count_rows=count, are_classes=are_classes)
+    return task, task is CLASSIFICATION and bool(given.has_row_labels or suggest_other_task(seen - {None}))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -18,13 +17,13 @@ from sparkdl.data.text_labels import (
     split_numbers_and_words,
     weigh_spaces,
 )
-from sparkdl.fitting.guesses.look_alikes import are_class_names, warn_of_merged_labels
+from sparkdl.errors import DataError
+from sparkdl.fitting.guesses.look_alikes import are_class_names, check_merged_labels
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 
-log = logging.getLogger(__name__)
-
-MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values is a regression target
+MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values may be a regression target
+MAX_CODES = 100  # more labels such as "MOP 3037" may well be amounts
 MAX_TEXT_LABELS = 10_000  # distinct strings that are inspected for numbers and lists of tags
 
 
@@ -35,11 +34,13 @@ def infer_task(
     family: str | None,
     *,
     count_rows: Callable[[], int] | None = None,
+    are_classes: Callable[[Callable[[], set[Any]]], bool] | None = None,
 ) -> Task:
     """Infer the task from the type of the first label column and from batches of distinct labels.
 
     `family` is the task that the user has requested, if any. `count_rows` returns the number of rows. If it is given,
     string labels that resemble prices or tag lists are still read as classes when there are enough rows per class.
+    `are_classes` decides on many integers, given a function that reads all of them. Without it, they are amounts.
     """
     if family == MULTILABEL.name:
         return MULTILABEL
@@ -52,15 +53,23 @@ def infer_task(
         are_spaced_tags = weigh_spaces(labels) == Evidence.CLEAR
         parts = split_numbers_and_words(labels)
         if count_rows and (are_spaced_tags or parts) and are_class_names(labels, count_rows):
+            if parts and len(labels) > MAX_CODES:
+                raise DataError(
+                    f"column {spec.label!r} may hold amounts or codes, such as {min(labels)!r}, so it needs a task. "
+                    'Set task="regression" or task="classification".'
+                )
             return CLASSIFICATION
         if are_spaced_tags:
-            warn_of_merged_labels(spec.label_name, labels)
+            if count_rows:
+                check_merged_labels(spec.label_name, labels)
             return MULTILABEL
         if parts:
             numbers, words = parts
             # A few labels such as 401.9 and V58.61 are codes.
             are_codes = len(labels) <= MAX_INTEGER_CLASSES and any(map(str.isdigit, "".join(words)))
-            is_regression = not are_codes and _is_regression(spec.label_name, pa.float64(), [numbers])
+            is_regression = not are_codes and _is_regression(
+                pa.float64(), [numbers], are_classes if all(map(str.isdecimal, labels)) else None
+            )
         else:
             is_regression = False
             has_tags = look_like_tag_lists(labels)
@@ -69,7 +78,7 @@ def infer_task(
     elif has_several_columns:
         is_regression = any(value not in (0, 1, None) for batch in batches for value in batch)
     else:
-        is_regression = _is_regression(spec.label_name, dtype, batches)
+        is_regression = _is_regression(dtype, batches, are_classes)
     if is_regression:
         return REGRESSION
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
@@ -94,21 +103,18 @@ def collect_distinct(batches: Iterable[Sequence[Any]], enough: int) -> set[Any]:
     return labels
 
 
-def _is_regression(label: str, dtype: pa.DataType, batches: Iterable[Sequence[Any]]) -> bool:
-    """Return whether a label is an array, has fractional values, or has too many integer values to be classes."""
+def _is_regression(
+    dtype: pa.DataType, batches: Iterable[Sequence[Any]], are_classes: Callable[[Callable[[], set[Any]]], bool] | None
+) -> bool:
+    """Return whether a label is an array, has fractional values, or has many integer values that are no classes."""
     if not is_number(dtype):
         return is_list(dtype) or is_ml_vector_type(dtype)
+    finite = ([value for value in batch if value is not None and math.isfinite(value)] for batch in batches)
     distinct: set[Any] = set()
-    for batch in batches:
-        distinct.update(value for value in batch if value is not None and math.isfinite(value))
+    for batch in finite:
+        distinct.update(batch)
         if any(value != int(value) for value in distinct):
             return True
         if len(distinct) > MAX_INTEGER_CLASSES:
-            log.warning(
-                "label %r has more than %d integer values, so the task is regression. If they are classes, pass "
-                '--task classification, or in Python task="classification".',
-                label,
-                MAX_INTEGER_CLASSES,
-            )
-            return True
+            return not (are_classes and are_classes(lambda: distinct | collect_distinct(finite, MAX_TEXT_LABELS)))
     return False

@@ -132,19 +132,13 @@ def _differ_by_order(labels: Collection[str]) -> bool:
     return are_few and len(set(map(frozenset, lists))) < len(lists)
 
 
-def warn_of_merged_labels(name: str, labels: Collection[str]) -> None:
-    """Warn if different labels are the same set of space-separated tags."""
-    first: dict[frozenset[str], str] = {}
-    for words in sorted(_split_words(labels)):
-        label = " ".join(words)
-        if (twin := first.setdefault(frozenset(words), label)) != label:
-            log.warning(
-                'column %r is read as sets of tags, so %r equals %r. If they differ, set the task "classification"',
-                name,
-                twin[:80],
-                label[:80],
-            )
-            return
+def check_merged_labels(name: str, labels: Collection[str]) -> None:
+    """Raise DataError if a few labels differ only in the order of their words, and so may be rare classes."""
+    if _differ_by_order(labels):
+        raise DataError(
+            f"column {name!r} has labels that differ only in word order, so it needs a task; got none. For sets of "
+            'tags, set task="multilabel". Otherwise set task="classification".'
+        )
 
 
 def _split_words(labels: Collection[str]) -> set[tuple[str, ...]]:
@@ -155,7 +149,8 @@ def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
     """Return whether each tag is a fixed attribute of its item, such as the department of a product in a basket.
 
     Word tags are not attributes: they follow a known tagging scheme, depend on the context, or label sentences. Nor are
-    the fields of a record, such as the street of an address, which come in one order and are in nearly every row.
+    the fields of a record, such as the street of an address, which come in one order. One of them is in nearly every
+    row, or in most rows and never twice.
     """
     rows = dict.fromkeys((tuple(row), tuple(map(str, names))) for row, names in zip(items, tags, strict=True))
     counts = Counter(tag for _, names in rows for tag in names)
@@ -164,7 +159,9 @@ def are_attributes(items: Rows, tags: Sequence[Sequence[str | None]]) -> bool:
         return False
     rows_by_tag = Counter(tag for _, names in rows for tag in set(names))
     fields = [tag for tag, count in rows_by_tag.items() if count > MOST_ROWS * len(rows)]
-    if any(map(NO_TAG.fullmatch, fields)) or (bool(fields) if _are_sorted(tags) else have_word_order(items)):
+    repeated = {tag for _, names in rows for tag, count in Counter(names).items() if count > 1}
+    has_fields = fields or any(2 * count > len(rows) and tag not in repeated for tag, count in rows_by_tag.items())
+    if any(map(NO_TAG.fullmatch, fields)) or (has_fields if _are_sorted(tags) else have_word_order(items)):
         return False
     # Tags that were sorted on their own no longer stand beside their items.
     return _is_lookup(rows) or (len(counts) > 2 and all(sorted(names) == list(names) for _, names in rows))

@@ -16,7 +16,7 @@ from sparkdl.api.specs import list_names, merge_keywords, resolve_spec
 from sparkdl.config.choices import DEFAULT, NETWORKS, PRETRAINED_HINT, names_pretrained_model
 from sparkdl.config.sections import DataConfig
 from sparkdl.data.schema import advise_on_header
-from sparkdl.data.source.array_pairs import FEATURES
+from sparkdl.data.source.array_pairs import CLASS_INDEX, FEATURES, is_one_hot
 from sparkdl.data.source.base import Source
 from sparkdl.data.source.opening import imply_label, is_categorical, list_spark_vectors, open_draft, open_source
 from sparkdl.data.spec import TARGETS, DataSpec
@@ -162,7 +162,7 @@ def _complete_arguments(
     has_row_labels = options.get("task") == "classification"
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
-        options.setdefault("task", "classification")
+        options.setdefault("task", getattr(spec, "task", "classification"))
     # A file of weights does not say how its lists were read.
     given = Selection(exclude=excluded, has_split=has_validation_set, reads_contents=weights is None)
     given = given.resume(read_settings())._replace(has_row_labels=has_row_labels)
@@ -218,15 +218,24 @@ def _infer_call(
     """Infer the omitted arguments from a sample and the distinct labels. `implied` holds a folder's spec options."""
     network = None if net is None else name_network(FitSettings(net).net) or OWN_NETWORK
     arguments = _imply_options(data, network, loss, implied) | options
+    may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
+    may_classify = loss is None and not may_be_module and (given.resumed_task or not given.resumed_features)
+    if (
+        may_classify
+        and data.is_matrix
+        and arguments.get("task") in (None, "classification")
+        and is_one_hot(data.data[1])
+    ):
+        arguments |= {"label": CLASS_INDEX, "task": "classification"} | options
     roles = {key: value for key, value in arguments.items() if key in ROLES}
     draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
     task = arguments.get("task")
     if task is None and (loss is not None or is_categorical(data, draft.label)):
         task = "classification"  # a loss overrules it, so that the labels need not be read
+        arguments |= {"task": task} if loss is None else {}
     features = draft.features if "features" in arguments else ()
     given = given.add_options(arguments)._replace(features=features, task=task, network=network)
-    may_be_module = network == OWN_NETWORK and not isinstance(net, Layer | list)
     if may_be_module or takes_values(resolve_component("loss", loss)):
         given = given._replace(reads_label_lists=True)
     source = open_draft(data, draft, None if features else given.exclude)

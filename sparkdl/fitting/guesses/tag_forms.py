@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,7 +23,7 @@ from sparkdl.errors import DataError
 from sparkdl.fitting.guesses.selection import Selection
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS
 
-log = logging.getLogger(__name__)
+MAX_WORD_TAGS = 50
 
 
 def find_annotated_text(sample: pa.Table, label: str, names: Sequence[str]) -> str | None:
@@ -83,7 +82,8 @@ def find_word_column(sample: pa.Table, label: str, names: Sequence[str], given: 
     """Return the word column of a table with one word per row, if the words should be tagged as sentences.
 
     Raises:
-        DataError: If a pretrained model would classify single words into the tags of entities.
+        DataError: If a pretrained model would classify single words into the tags of entities, or if words
+            with sentence IDs have unusual tags.
     """
     if is_list(sample[label].type):
         return None
@@ -94,11 +94,17 @@ def find_word_column(sample: pa.Table, label: str, names: Sequence[str], given: 
     if not words or not (is_told or all(isinstance(tag, str | int) for tag in tags)):
         return None
     sentence = find_sentence_column(sample, words)
-    if sentence and (is_told or (are_word_tags(tags) and (given.modality or given.network in SEQUENCE_NETWORKS))):
+    is_open = given.network is None and len(given.features) <= 1  # otherwise the user has described a table
+    may_read_context = is_open or given.modality or given.network in SEQUENCE_NETWORKS
+    if sentence and (is_told or (may_read_context and are_word_tags(tags))):
         return words
-    if sentence:
-        log.warning('each word of %r is classified alone. To read its sentence too, set the task "tagging"', words)
-    elif given.modality and not is_told and len(single) == len(values) and are_entity_tags(tags):
+    # A column "sent" may also say whether or when something was sent.
+    if sentence and may_read_context and sentence.lower() != "sent" and len(set(tags)) <= MAX_WORD_TAGS:
+        raise DataError(
+            f"The words of column {words!r} may be tagged or classified, so they need a task; got none. To read the "
+            f'sentences of column {sentence!r}, set task="tagging". To read each row alone, set task="classification".'
+        )
+    if not sentence and given.modality and not is_told and len(single) == len(values) and are_entity_tags(tags):
         raise DataError(
             f"Tagging needs the sentences of the words; got one word per row of column {words!r}. Add a column "
             '"sentence_id", or a blank line after each sentence. To classify each word alone, set the task '

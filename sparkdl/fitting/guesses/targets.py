@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -17,7 +16,6 @@ from sparkdl.data.text_labels import (
     collect_tags,
     measure_multi_hot,
     repeat_items,
-    split_tags,
     weigh_spaces,
 )
 from sparkdl.errors import DataError
@@ -25,8 +23,6 @@ from sparkdl.nn import Loss
 from sparkdl.tasks.registry import (
     applies_activation,
 )
-
-log = logging.getLogger(__name__)
 
 MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row in the shards
 MAX_TAG_STRINGS = 1_000_000  # distinct lists written as strings, which the driver splits
@@ -41,13 +37,6 @@ def may_hold_tags(
         return loss is not None  # otherwise strings are classes
     if spec.tags or not is_list(dtype):
         return False
-    has_lists = spec.task_name is None and any(kind.list_length for kind in spec.columns.values())
-    if has_lists and is_text(dtype.value_type) and repeat_items([items for items in read_first() if items]):
-        log.warning(
-            "column %r repeats tags within a row, but is read as a set of tags. For one tag per token or step, set the "
-            'task "tagging"',
-            spec.label,
-        )
     is_expected = loss is not None and (applies_activation(loss) or spec.task_name is not None)
     if not (is_expected and pa.types.is_integer(dtype.value_type)):
         return is_text(dtype.value_type)
@@ -87,15 +76,8 @@ def add_tags(spec: DataSpec, values: set[Any], is_written: bool) -> DataSpec:
 
 
 def _detect_spaced_tags(spec: DataSpec, labels: set[str]) -> DataSpec:
-    """Return the spec with `spaced_tags` set if the labels look like space-separated tags. Warn if that is unclear."""
+    """Return the spec with `spaced_tags` set if the labels look like space-separated tags."""
     if spec.spaced_tags is not None or choose_separator(labels):
         return spec
-    if weigh_spaces(labels):
-        return replace(spec, spaced_tags=True)
-    if phrases := [label for label in labels if len(split_tags(label, " ") or ()) > 1]:
-        log.warning(
-            "column %r: a label such as %r is read as one tag. If spaces separate tags, set data.spaced_tags = true",
-            spec.label,
-            min(phrases)[:80],
-        )
-    return spec
+    has_known_words = any(" " in label.strip() and labels.issuperset(label.split()) for label in labels)
+    return replace(spec, spaced_tags=True) if has_known_words or weigh_spaces(labels) else spec

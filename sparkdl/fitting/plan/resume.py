@@ -230,6 +230,8 @@ class StartingPoint:
         if self.known is None:
             return spec
         spec = get_label_kind(spec).inherit(spec, self.known.spec)
+        if self.checkpoint is not None and spec.tags:  # only fine-tuning may add tags
+            spec = replace(spec, tags=self.known.spec.tags or spec.tags)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
             spec = replace(spec, standardize=False)
         defaults = {f.name: f.default for f in fields(DataSpec)}
@@ -655,7 +657,8 @@ def _describe_data_changes(old: DataInfo | None, new: DataInfo) -> list[str]:
 
 def _measure_vocabulary_growth(old: DataInfo | None, new: DataInfo) -> VocabularyGrowth:
     """Find the class and vocabulary sizes that have increased since the weights were trained."""
-    classes = (len(old.classes), len(new.classes)) if old is not None and old.classes else (0, 0)
+    before, after = (len(each.classes or each.spec.tags) if each else 0 for each in (old, new))
+    classes = (before, after) if before else (0, 0)
     values = frozenset[tuple[int, int]]()
     if old is not None and isinstance(old.shape, Inputs) and isinstance(new.shape, Inputs):
         pairs = zip(old.shape.parts, new.shape.parts, strict=True)

@@ -193,6 +193,8 @@ class Updater:
         """Return the arguments of `fit` for an update. `optimizer` applies unless the user has set [optimizer]."""
         config = self.config
         spec = config.data.spec
+        if model.data.spec.tags and not spec.tags:  # a new tag starts a fit from scratch, once it has enough rows
+            spec = replace(spec, tags=model.data.spec.tags)
         monitors = config.training.callbacks or config.checkpoint.keep_best or config.schedule.monitored_metric
         if not (monitors or model.bound_task.calibrates):
             spec = apply_defaults(spec, valid_fraction=0.0)

@@ -41,6 +41,7 @@ PRICES = [round(4.5 * 1.02**i, 2) for i in range(ROWS)]
 BIO = ("O", "B-THING", "I-THING", "O", "O")
 PARTS_OF_SPEECH = ("DET", "ADJ", "NOUN", "VERB", "ADV")
 MOSTLY_O = ("O", "O", "ERR", "O", "LATE")
+NUMBERS = np.arange(ROWS) % 30
 FILES = [f"images/{i}.png" for i in range(24)]
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 TOKENS = lists(even)
@@ -105,6 +106,16 @@ def zeros_and_ones(rng, **_):
 
 def frame(**columns):
     return lambda rng: (pd.DataFrame({k: v(rng) if callable(v) else v for k, v in columns.items()}), {"label": "y"})
+
+
+def rename_label(make, name):
+    return lambda rng: (make(rng)[0].rename(columns={"y": name}), {"label": name})
+
+
+def shorten_addresses(rng):
+    fields = (["12", "7"], ["Main St", "Oak Ave"], ["rear", "loft"], ["Austin", "Salem"])
+    rows = [" ".join(rng.choice(each) for each in fields if rng.random() < 0.7).split() for _ in range(ROWS)]
+    return [row or ["Main", "St"] for row in rows]
 
 
 KINDS = {
@@ -287,6 +298,22 @@ TASKS = {
             "leading zeros": labels(spell("{:03}", range(25))),
         },
     ),
+    "class numbers": Rule(
+        r"^classification",
+        takes={
+            "texts": frame(x=texts, y=NUMBERS),
+            "texts that lack some classes": frame(x=texts, y=NUMBERS + NUMBERS // 8),
+            "clusters": frame(x=lambda rng: rng.normal(size=(30, 6))[NUMBERS].round(3).tolist(), y=NUMBERS),
+            "a name for classes": rename_label(frame(x=noise, y=10 * NUMBERS), "category_id"),
+        },
+        leaves={
+            "scores in a table": frame(x=lambda rng: NUMBERS + rng.normal(size=ROWS), z=noise, y=NUMBERS),
+            "counts that peak": frame(x=lambda rng: abs(NUMBERS - 15) + rng.normal(size=ROWS), y=NUMBERS),
+            "points of reviews": frame(x=texts, y=70 + NUMBERS),
+            "ages of authors": rename_label(frame(x=texts, y=NUMBERS), "author_age"),
+            "an open name": rename_label(frame(x=texts, y=NUMBERS), "quality"),
+        },
+    ),
     "prices": Rule(
         r"^values",
         takes={
@@ -381,6 +408,8 @@ TASKS = {
             "lists as text": rewrite(table(tag_words(BIO), x=sentences), as_text),
             "lists between spaces": rewrite(table(tag_words(BIO), x=sentences), lambda rows: rows.map(" ".join)),
             "offsets": table(lambda rng, x: [f'[[0, {text.index(" ")}, "A"]]' for text in x], x=texts),
+            "word rows": rewrite(table(tag_words(BIO), x=sentences), as_word_rows),
+            "addresses with optional fields": table(inputs.tag_addresses, x=shorten_addresses),
             "word rows for a pretrained model": rewrite(table(tag_words(BIO), ENCODER, x=sentences), as_word_rows),
         },
         leaves={
@@ -406,7 +435,10 @@ TASKS = {
             "listed tags": table(tag_words(BIO), options={"spec": {"tags": ["B-THING", "O"]}}, x=sentences),
             "a network for tables": table(tag_words(BIO), "list_gru", x=sentences),
             "baskets as text": rewrite(table(departments, x=baskets()), as_text),
-            "word rows in a table": rewrite(table(tag_words(BIO), x=sentences), as_word_rows),
+            "word rows for the network of tables": rewrite(table(tag_words(BIO), "tabular", x=sentences), as_word_rows),
+            "entities of other lengths": table(
+                lambda rng, x: [[*BIO, *BIO[: i % 3]] for i in range(ROWS)], x=sentences
+            ),
             "ranges as text": table(draw(["[0, 10, 2]", "[5, 20, 3]"]), x=texts),
         },
     ),
@@ -430,11 +462,11 @@ TASKS = {
     ),
     "multi-hot lists": Rule(
         r"^multilabel",
-        takes={"as text": rewrite(table(zeros_and_ones, ENCODER, x=texts), as_text)},
-        leaves={
-            "in a table": table(zeros_and_ones, x=noise),
+        takes={
+            "as text": rewrite(table(zeros_and_ones, ENCODER, x=texts), as_text),
             "as text in a table": rewrite(table(zeros_and_ones, x=texts), as_text),
         },
+        leaves={"pairs as text": labels(["[0, 1]", "[1, 0]", "[1, 1]"]), "counts": labels([[0, 1, 1], [1, 0, 2]])},
     ),
     "pairs of texts": Rule(
         r": Text; \w+: Text",
@@ -514,6 +546,13 @@ LAYOUTS = {
         },
     ),
 }
+# These inputs have two plausible readings, so a fit asks for a setting.
+DOUBTFUL = (
+    "a word per row: other tags",
+    "class numbers: an open name",
+    "sentences between blank lines: statuses",
+    "tagging: entities of other lengths",
+)
 INPUTS = {
     f"{title}: {name}": Input(make, re.compile(rule.sign), is_taken)
     for title, rule in (KINDS | TASKS | LAYOUTS).items()

@@ -126,11 +126,15 @@ def test_tags_are_read_from_files_and_from_integer_lists(tmp_path):
     assert model.predict_labels({"x": [2, -2], "size": [1, 1], "shop": ["a", "a"]}).tolist() == [[7], []]
 
 
-def test_fine_tuning_keeps_the_meaning_of_each_tag_output(tagger, tmp_path, caplog):
+def test_fine_tuning_keeps_the_meaning_of_each_tag_output(tagger, tmp_path):
     tagger.save(tmp_path / "model")
     rows = ROWS[:64].assign(tags=[["up", "new"]] * 64)
-    assert fit_quickly(rows, "tags", weights=tmp_path / "model", training={"epochs": 1}).targets == tagger.targets
-    assert "ignores 1 new tag(s), such as 'new'" in caplog.text
+    tuned = fit_quickly(
+        rows, "tags", weights=tmp_path / "model", training={"epochs": 1}, optimizer={"name": "adam", "lr": 1e-9}
+    )
+    assert tuned.targets == (*tagger.targets, "new")
+    np.testing.assert_allclose(tuned.predict(rows)[:, :-1], tagger.predict(rows), atol=1e-3)
+    assert sparkdl.fit(rows, weights=tagger, epochs=1, workers=1).targets == tuned.targets
 
 
 @pytest.mark.parametrize(("label", "loss"), [("tags", None), ("amount", "quantile")])

@@ -153,7 +153,7 @@ def test_several_channels_segment_with_a_dice_loss():
     assert model.evaluate(rows).keys() == {"loss", "mean_iou", "accuracy"}
 
 
-def test_unlabeled_pixels_reach_a_loss_that_skips_them_and_never_get_a_gradient(caplog):
+def test_unlabeled_pixels_reach_a_loss_that_skips_them_and_any_other_is_refused(caplog):
     def skip(z, y):
         return 2 * F.cross_entropy(z, y, ignore_index=255)
 
@@ -162,9 +162,8 @@ def test_unlabeled_pixels_reach_a_loss_that_skips_them_and_never_get_a_gradient(
     _, model = fit_masks(module, masks, skip, unlabelled=255)
     assert_trained_alike(model, module, lambda: skip(module(IMAGES), masks))
     assert not any("skip" in warning for warning in list_warnings(caplog))
-    _, model = fit_masks(module, masks, lambda z, y: F.cross_entropy(z, y), unlabelled=255)
-    assert_trained_alike(model, module, lambda: skip(module(IMAGES), masks) / 2 * (masks != 255).float().mean())
-    assert any("skip the value 255" in warning for warning in list_warnings(caplog))
+    with pytest.raises(ConfigError, match="ignore_index=255"):
+        fit_masks(module, masks, lambda z, y: F.cross_entropy(z, y), unlabelled=255)
 
 
 @pytest.mark.parametrize("loss", [None, multiclass_dice])

@@ -140,15 +140,13 @@ def test_fine_tuning_appends_new_classes() -> None:
 
 
 def test_misspelled_labels_give_a_warning() -> None:
-    blanks, slip = find_label_typos({" <=50K": 24_720, " >50K": 7_841, " <=5OK": 1})
-    assert blanks.startswith("some labels begin or end with whitespace, such as ' <=50K'")
+    (slip,) = find_label_typos({" <=50K": 24_720, " >50K": 7_841, " <=5OK": 1})
     assert slip.startswith("class ' <=5OK' (1 row) looks like a misspelling of ' <=50K' (24,720 rows).")
     assert [*find_label_typos({"fraud": 492, "no fraud": 284_315})] == []  # rare, but not a typo
     assert [*find_label_typos({"cat": 5, "dog": 9_000})] == []
     assert [*find_label_typos({1: 1, 11: 5_000})] == []
-    assert "'LATE' (1 row) looks like a misspelling of 'late'" in next(find_label_typos({"late": 11, "LATE": 1}))
 
 
 def test_unknown_label_error_suggests_the_closest_class() -> None:
     with pytest.raises(DataError, match=r"Did you mean '<=50K'\? Labels must be spelled"):
-        LabelMap(("<=50K", ">50K")).extend({"<=50K.": 3, ">50K.": 2})
+        LabelMap(("<=50K", ">50K")).extend({"<=50K$": 3, ">50K$": 2})

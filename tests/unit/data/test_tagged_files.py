@@ -173,9 +173,9 @@ def test_words_without_sentences_are_classified_only_on_request():
     assert sparkdl.fit(rows, BERT, label="tags", task="classification", **QUIET).predict(rows).shape == (len(rows), 3)
 
 
-def test_a_table_of_words_keeps_its_rows_for_the_default_model(caplog):
-    assert sparkdl.fit(WORD_ROWS, label="tags", effort="fast", **QUIET).predict(WORD_ROWS).shape == (len(WORD_ROWS), 3)
-    assert 'set the task "tagging"' in caplog.text
+def test_a_table_of_words_keeps_its_rows_for_the_tabular_network():
+    model = sparkdl.fit(WORD_ROWS, "tabular", label="tags", effort="fast", **QUIET)
+    assert model.predict(WORD_ROWS).shape == (len(WORD_ROWS), 3)
 
 
 def test_a_sentence_may_continue_in_the_next_batch():

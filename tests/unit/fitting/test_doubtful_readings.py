@@ -75,10 +75,7 @@ def test_a_list_of_two_strings_for_a_model_of_pairs_is_one_pair():
 @pytest.mark.parametrize(
     ("name", "setting"),
     [
-        ("a word per row: other tags", 'task "tagging"'),
-        ("sentences between blank lines: statuses", 'task "tagging"'),
         ("pairs of texts: a survey", "list the features"),
-        ("masks among classes: shipping labels", 'label="mask"'),
     ],
 )
 def test_a_warning_names_the_setting(name, setting, caplog):
@@ -88,7 +85,9 @@ def test_a_warning_names_the_setting(name, setting, caplog):
 
 def test_masks_beside_their_photos_stay_examples_until_they_are_renamed(tmp_path, caplog):
     write_photos_and_masks(tmp_path, "{crack,dent}/#.jpg", "{crack,dent}/#.png")
-    info = start(tmp_path, CNN)
+    with pytest.raises(DataError, match=r'label="mask".*label="label"'):
+        start(tmp_path, CNN)
+    info = start(tmp_path, CNN, label="label")
     assert info.train_rows + info.valid_rows == 12
     assert caplog.text.count("1_mask.png") == 1
     for mask in list(tmp_path.rglob("*.png")):

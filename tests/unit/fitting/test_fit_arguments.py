@@ -182,14 +182,14 @@ class TestPython:
         with pytest.raises(DataError, match="predict_labels requires a classifier"):
             fit(table(100), spec=DataSpec(("x",), "v", target="values")).predict_labels(table(9))
 
-    def test_fractional_labels_require_regression(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_fractional_labels_require_regression(self) -> None:
         """Declared regression needs no loss, and fractional class labels are rejected."""
         spec = DataSpec(("x",), "v")
         with pytest.raises(DataError, match=r"column 'v' has \d+ different values, with fractions"):
             fit(table(300), spec=spec)
         assert fit(table(300), spec=replace(spec, target="values")).classes == ()
-        fit(pa.table({"x": np.arange(300.0), "y": np.arange(300) % 150}), spec=DataSpec(("x",), "y"))
-        assert "has 150 different numbers, each treated as a class" in caplog.text
+        numbered = pa.table({"x": np.arange(300.0), "y": np.arange(300) % 150})
+        assert len(fit(numbered, spec=DataSpec(("x",), "y")).classes) == 150
 
 
 def test_weights_without_a_model_name_select_tabular(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from sparkdl.nn.onnx import from_onnx
 
 pytestmark = pytest.mark.long
 
-GOLDEN = Path(__file__).parents[3] / "golden" / "keras"
+GOLDEN = Path(__file__).parents[2] / "golden" / "keras"
 with np.load(GOLDEN / "expected.npz") as stored:
     KERAS = dict(stored)
 SPEC = sparkdl.DataSpec("x", "y")
@@ -53,7 +53,7 @@ def test_the_model_alone_continues_the_fit(name: str) -> None:
 def test_one_hot_labels_do_not_turn_the_softmax_into_sigmoids() -> None:
     one_hot = np.eye(KERAS["mlp/y"].shape[1])[[0, 1] * 3]
     with pytest.raises(sparkdl.errors.ConfigError, match="argmax"):
-        sparkdl.fit(KERAS["mlp/x"], one_hot, read("mlp"))
+        sparkdl.fit(KERAS["mlp/x"], one_hot, read("mlp"), task="multilabel")
 
 
 @pytest.mark.parametrize(

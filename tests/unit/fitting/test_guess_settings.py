@@ -7,7 +7,7 @@ import pytest
 
 from sparkdl.data import DataFiles
 from tests.support.guesses.choices import REFUSED, describe_choices
-from tests.support.guesses.rules import INPUTS, KINDS, LAYOUTS, TASKS
+from tests.support.guesses.rules import DOUBTFUL, INPUTS, KINDS, LAYOUTS, TASKS
 
 pytestmark = [pytest.mark.quick_sample, pytest.mark.usefixtures("one_core")]
 
@@ -45,13 +45,14 @@ SETTINGS = {
     "image files": (("paths in a table", {"features": ["file"]}), ("paths", kind("category", "file"))),
     "keys": (("incomes beside lists", {"exclude": "income"}), ("saved index", {"features": ["index", "x"]})),
     "regression": (("few integers", task("regression")), ("many integers", CLASSES)),
+    "class numbers": (("ages of authors", CLASSES), ("texts", task("regression"))),
     "prices": (("services", task("regression")), ("rents in dirhams", CLASSES)),
     "tags": (("cities", TAGS), ("bars", CLASSES)),
     "tags between spaces": (("ordered pairs", TAGS), ("words", CLASSES)),
     "tagging": (("departments", task("tagging")), ("addresses", TAGS)),
     "sentences between blank lines": (("other tags", task("tagging")), ("tokens", CLASSES)),
     "a word per row": (("other tags", task("tagging")), ("parts of speech", CLASSES)),
-    "multi-hot lists": (("as text in a table", TAGS), ("as text", CLASSES)),
+    "multi-hot lists": (("pairs as text", TAGS), ("as text", CLASSES)),
     "pairs of texts": (
         ("a survey", {"features": ["question", "response"]}),
         ("a repeated query", {"features": ["passage"]}),
@@ -88,9 +89,11 @@ def test_a_setting_that_the_output_names_decides_the_reading(rule, chooses):
     name = f"{rule}: {example}"
     assert INPUTS[name].is_taken != chooses
     output = io.StringIO()
-    describe_choices(name, stream=output)
-    (advice,) = re.findall("to choose otherwise, set: (.*)", output.getvalue())
-    assert all(each in advice for each in list_names(setting)), advice
+    if describe_choices(name, stream=output) == REFUSED:
+        assert name in DOUBTFUL
+    else:
+        (advice,) = re.findall("to choose otherwise, set: (.*)", output.getvalue())
+        assert all(each in advice for each in list_names(setting)), advice
     chosen = describe_choices(name, setting)
     assert chosen != REFUSED
     assert bool(INPUTS[name].sign.search(chosen)) == chooses, chosen

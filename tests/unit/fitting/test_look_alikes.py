@@ -48,19 +48,11 @@ def test_padded_amounts_explain_their_sum():
     ("name", "setting"),
     [
         ("padded token ids: amounts without a link to the label", "length = 12 and padding = 0"),
-        (SERVICES, 'data.task = "regression"'),
-        (PAIRS, 'data.task = "multilabel"'),
-        (BASKETS, 'set the task "tagging"'),
     ],
 )
 def test_the_plainer_reading_names_the_setting_for_the_other(name, setting, caplog):
     describe_choices(name)
     assert setting in caplog.text
-
-
-def test_tags_in_any_order_are_merged_with_a_warning(caplog):
-    assert describe_choices("tags between spaces: any order").startswith("multilabel of 6")
-    assert 'set the task "classification"' in caplog.text
 
 
 def test_the_validation_split_of_a_folder_is_not_its_test_split(tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import shutil
+from contextlib import nullcontext
 from decimal import Decimal
 
 import numpy as np
@@ -115,10 +116,10 @@ def test_class_names_with_separators_are_no_tag_lists(labels):
 
 @pytest.mark.parametrize("marker", ["?", " ", "NA", "nan", "#N/A"])
 @pytest.mark.quick_sample
-def test_missing_markers_among_classes_are_skipped_or_give_a_warning(marker, caplog):
+def test_missing_markers_among_classes_are_skipped_or_refused(marker):
     rows = make_table(["yes", "no", marker] * 4)
-    assert marker in read(rows)[0].classes
-    assert f"missing-value marker {marker!r}" in caplog.text
+    with pytest.raises(DataError, match=r'missing-value marker.*handle_invalid.*data.text = \["y"\]'):
+        read(rows)
     model = fit(rows, spec={"handle_invalid": "skip"})
     assert (model.classes, model.data.train_rows) == (("no", "yes"), 8)
     assert model.evaluate(rows) == model.evaluate(rows[rows.y != marker])
@@ -136,7 +137,7 @@ def test_one_row_classes_are_rejected_from_the_threshold_on():
     assert len(read(make_table([f"${k}" for k in range(20)]))[0].classes) == 20
     rows = make_table([f"${k}" for k in range(21)])
     with pytest.raises(DataError, match="21 with one row"):
-        read(rows)
+        read(rows, task="classification")
     assert len(read(rows, text=["y"])[0].classes) == 21
 
 
@@ -147,7 +148,7 @@ def trained_on_lists():
 
 @pytest.mark.parametrize("write", WRITERS.values(), ids=WRITERS)
 @pytest.mark.quick_sample
-def test_written_tag_lists_train_like_lists(write, trained_on_lists, tmp_path, caplog):
+def test_written_tag_lists_train_like_lists(write, trained_on_lists, tmp_path):
     lists = make_table(TAGS * 3)
     path = tmp_path / "a.csv"
     lists.assign(y=lists.y.map(write)).to_csv(path, index=False)
@@ -156,8 +157,8 @@ def test_written_tag_lists_train_like_lists(write, trained_on_lists, tmp_path, c
     np.testing.assert_array_equal(model.params, trained_on_lists.params)
     assert model.evaluate(path) == model.evaluate(lists)
     assert [metric.name for metric in model.metrics] == ["f1_binary", "accuracy"]
-    read(path)
-    assert "multilabel" in caplog.text
+    with pytest.raises(DataError, match="multilabel"):
+        read(path)
 
 
 def test_a_tag_may_contain_another_separator_and_a_broken_list_is_invalid():
@@ -244,10 +245,74 @@ def test_a_rare_class_with_a_related_name_is_no_typo(rare, common):
     assert not list(find_label_typos({rare: 2, common: 1000}))
 
 
-@pytest.mark.parametrize(("start", "count", "warns"), [(1, 100, False), (1, 101, True), (5, 20, False), (5, 21, True)])
-def test_many_integer_classes_are_reported_from_the_threshold_on(start, count, warns, caplog):
-    read(make_table(range(start, start + count)))
-    assert bool(list_warnings(caplog)) == warns
+@pytest.mark.parametrize(("start", "count", "is_open"), [(1, 101, False), (18, 20, False), (18, 21, True)])
+def test_many_integers_need_a_task_unless_they_number_classes(start, count, is_open):
+    rows = make_table(range(start, start + count))
+    with pytest.raises(DataError, match=r'"regression".*"classification"') if is_open else nullcontext():
+        read(rows)
+    assert len(read(rows, task="classification")[0].classes) == count
+
+
+def test_many_codes_that_may_be_amounts_need_a_task():
+    rows = make_table([f"MOP {3001 + k % 110}" for k in range(550)])
+    with pytest.raises(DataError, match='task="regression" or task="classification"'):
+        sparkdl.fit(rows, label="y")
+    assert not sparkdl.fit(rows, "mlp", label="y", task="regression", epochs=1, workers=1).classes
+
+
+def test_a_loss_or_a_pandas_categorical_declares_irregular_classes():
+    rows = make_table([*range(100, 400, 10)] * 2)
+    with pytest.raises(DataError, match="each would be a class"):
+        sparkdl.fit(rows, spec=DataSpec(["x"], "y"))
+    assert len(fit(rows, "softmax_cross_entropy").classes) == 30
+    assert len(sparkdl.fit(rows.astype({"y": "category"}), "mlp", label="y", epochs=1, workers=1).classes) == 30
+
+
+def test_spellings_of_a_label_are_one_class_in_every_use():
+    model = fit(make_table(["yes ", "yes ", "yes ", "Yes", "Yes", "YES.", "no", "No", "no"]))
+    assert (model.classes, model.data.class_counts) == (("Yes", "no"), (6, 3))
+    others = make_table(["yEs", " NO", "maybe", "Maybe"])
+    assert model.evaluate(others[:2]) == model.evaluate(make_table(["Yes", "no"]))
+    assert fit(others, weights=model).classes == ("Yes", "no", "Maybe")
+    assert len(read(make_table(["yes", "Yes"]), text=["y"])[0].classes) == 2
+
+
+@pytest.mark.parametrize(("labels", "count"), [("a A y Y", 4), ("AA Aa aa", 3), ("Co CO", 2), ("y Y n N", 2)])
+def test_letters_genotypes_and_elements_keep_their_case(labels, count):
+    assert len(read(make_table(labels.split()))[0].classes) == count
+
+
+@pytest.mark.parametrize("net", ["mlp", "tabular"])
+def test_lists_of_zeros_and_ones_are_tags_for_every_network(net):
+    model = sparkdl.fit(make_table([[0, 1, 1], [1, 0, 0]] * 4), net, label="y", epochs=1, workers=1, effort="fast")
+    assert "BinaryCrossEntropy" in repr(model.model.loss)
+
+
+def test_one_hot_rows_are_classes_unless_the_task_says_otherwise():
+    x, y = np.arange(24.0).reshape(12, 2), np.arange(12) % 3
+    options = {"net": "mlp", "epochs": 1, "workers": 1}
+    model = sparkdl.fit((x, np.eye(3)[y]), **options)
+    assert model.classes == (0, 1, 2)
+    assert model.evaluate((x, np.eye(3)[y])) == model.evaluate((x, y))
+    assert len(sparkdl.fit((x, np.eye(3)[y]), task="multilabel", **options).targets) == 3
+
+
+@pytest.mark.parametrize(("phrase", "count"), [("a b c", 8), ("a b z", 9)])
+def test_a_phrase_is_one_tag_unless_its_words_are_tags(phrase, count):
+    assert len(fit(make_table([*"abcdefgh", phrase]), "binary_cross_entropy").targets) == count
+
+
+@pytest.mark.parametrize(
+    ("values", "classes"), [((0, 1, 2, 255), (0, 1, 2)), ((-1, 0, 1, 1), (0, 1)), ((0, 128, 255, 0), (0, 128, 255))]
+)
+def test_a_mask_value_apart_from_the_class_numbers_is_unlabeled(values, classes, tmp_path):
+    images = np.random.default_rng(0).random((4, 2, 2, 1)).tolist()
+    rows = pa.table({"x": images, "y": [[values[:2], values[2:]]] * 4})
+    options = {"spec": DataSpec(["x"], "y", task="segmentation"), "workers": 1, "checkpoints": tmp_path}
+    for epochs in (1, 2):
+        model = sparkdl.fit(rows, [nn.Conv2D(len(classes), 1)], epochs=epochs, **options)
+        assert (model.classes, len(model.history)) == (classes, epochs)
+    assert model.evaluate(rows)["accuracy"] >= 0
 
 
 def test_spark_reads_labels_as_a_local_fit_does(spark):
@@ -285,21 +350,21 @@ def test_pairs_and_codes_are_classes(labels):
 
 
 @pytest.mark.parametrize(
-    ("labels", "values", "warns"),
+    ("labels", "values", "is_open"),
     [
         (["900", "1.000", "1.234.567"], [900, 1000, 1234567], False),
         (["1.500", "1.234,5", "2,125"], [1500, 1234.5, 2.125], False),
         (["1.500", "1,234.5", "2,125"], [1.5, 1234.5, 2125], False),
         (["0.900", "1.000", "1.490"], [0.9, 1, 1.49], False),
         (["900", "1.000", "1.490"], [900, 1, 1.49], True),
-        (["900", "1,000"], [900, 1000], True),
+        (["900", "1,000"], [900, 1000], False),
         (["1.500", "2.5", "3,5", "4,5"], [1500, 2.5, 3.5, 4.5], True),
     ],
 )
-def test_the_whole_column_decides_the_number_format_of_text_labels(labels, values, warns, caplog):
+def test_the_whole_column_decides_the_number_format_of_text_labels(labels, values, is_open):
     rows = pa.Table.from_batches(pa.Table.from_pandas(make_table(labels)).to_batches(1))
-    assert read(rows, task="regression")[1] == list(enumerate(values))
-    assert ["thousands separator" in message for message in list_warnings(caplog)] == [True] * warns
+    with pytest.raises(DataError, match="thousands separator") if is_open else nullcontext():
+        assert read(rows, task="regression")[1] == list(enumerate(values))
 
 
 @pytest.mark.long

@@ -71,7 +71,7 @@ def test_only_clear_tags_choose_the_task(labels, task):
 
 
 @pytest.mark.long
-def test_spaced_tags_are_stored_evaluated_and_fine_tuned(tmp_path, caplog):
+def test_spaced_tags_are_stored_evaluated_and_fine_tuned(tmp_path):
     path = tmp_path / "a.csv"
     make_table(SPACED).to_csv(path, index=False)
     fit(path).save(tmp_path / "model")
@@ -82,7 +82,6 @@ def test_spaced_tags_are_stored_evaluated_and_fine_tuned(tmp_path, caplog):
     unsplit = fit(path, spec={"spaced_tags": False}, task="multilabel")
     assert sparkdl.fit(path, "mlp", DataSpec(["x"], "y", task="multilabel"), weights=unsplit).targets == unsplit.targets
     assert len(fit(make_table(COMPASS * 2)).classes) == 8
-    assert "lists of tags" in caplog.text
 
 
 @pytest.mark.parametrize("labels", [SPACED, LISTS], ids=["spaced", "lists"])

@@ -105,10 +105,10 @@ def test_fractional_label_with_72_values_is_not_taken_for_classes():
         plan({"x": np.arange(72), "y": np.arange(72) / 10})
 
 
-@pytest.mark.parametrize("first", [0, 18])
-def test_whole_labels_draw_a_warning_unless_they_are_class_indices(first, caplog):
-    plan({"x": np.arange(72), "y": first + np.arange(72.0)})
-    assert ("each treated as a class" in caplog.text) is bool(first)
+def test_whole_labels_need_a_task_unless_they_are_class_indices():
+    plan({"x": np.arange(72), "y": np.arange(72.0)})
+    with pytest.raises(DataError, match="each would be a class"):
+        plan({"x": np.arange(72), "y": 18 + np.arange(72.0)})
 
 
 def test_integer_identifiers_and_pandas_categories_are_categories():

@@ -76,7 +76,6 @@ def test_other_folders_are_refused(tmp_path, pattern, message):
         ("train/{a,b}/#.png test/#.png", "test/0.png"),
         ("{train,test}/{a,b}/#.png train/c/#.png", "test lacks 1 class(es) of the other splits: c"),
         ("{train,test}/{pos,neg}/#.txt train/unsup/#.txt", "unsup/0.txt"),
-        ("{animals,plants}/{a,b}/#.png", "animals/a and animals/b"),
         ("{images,masks}/#.png images/alone.png", "images/alone.png"),
         ("{images,masks}/#.png masks/alone.png", "masks/alone.png"),
     ],
@@ -87,6 +86,14 @@ def test_nothing_is_lost_in_silence(tmp_path, caplog, pattern, message):
     assert message in caplog.text
 
 
+def test_deeper_folders_that_repeat_need_a_label(tmp_path):
+    path = write_files(tmp_path / "parts", "{bolt,nut}/{good,bad}/#.png")
+    with pytest.raises(DataError, match=r'bolt/bad and bolt/good.*label="label"'):
+        describe_folder(path)
+    assert describe_folder(path, label="label").label == "label"
+    assert describe_folder(write_files(tmp_path / "days", "{bolt,nut}/day{1,2}/#.png")).label == "label"
+
+
 def test_images_without_a_mask_are_scored(tmp_path):
     assert len(read(write_files(tmp_path, "{images,masks}/#.png images/new.png"))) == 4
 
@@ -95,9 +102,8 @@ def test_images_without_a_mask_are_scored(tmp_path):
 @pytest.mark.parametrize(
     "request_", [{"expected_columns": ["label"]}, {"spec": DataSpec("image", "label", image="encoded")}]
 )
-def test_the_column_label_means_classes(tmp_path, caplog, pattern, request_):
+def test_the_column_label_means_classes(tmp_path, pattern, request_):
     assert [row["label"] for row in read(write_files(tmp_path, pattern), **request_)] == ["face"] * 3 + ["mask"] * 3
-    assert "read as classes" in caplog.text
 
 
 @pytest.mark.parametrize("pattern", ["p#.jpg p#_mask.jpg", "{img,mask}_#.jpg", "{mask,face}/#.png"])

@@ -132,9 +132,8 @@ def test_palettes_keep_their_indices_unless_they_differ(caplog):
     binary = [encode(DISC, "GIF"), encode(DISC > 0), encode(DISC), encode(DISC, "JPEG")] * 2
     assert fit([encode(DISC)] * 8, binary, "unet").classes == (0, 255)
     assert "2 row(s) have lossy" in caplog.text
-    assert "their indices are read as classes" not in caplog.text
-    fit(PIXELS.tolist(), own, "unet")  # beside arrays, the masks are not sampled
-    assert "their indices are read as classes" in caplog.text
+    with pytest.raises(DataError, match=r'data\.palette = "colors"'):
+        fit(PIXELS.tolist(), own, "unet")  # beside arrays, the masks are not sampled
 
 
 @pytest.mark.long
