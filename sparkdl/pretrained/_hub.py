@@ -53,6 +53,11 @@ class HubModel:
     def is_available(self, filename: str) -> bool:
         """Return whether the file exists and can be had. Record it in `gaps` if only a connection could give it."""
         files = self._listing["files"]
+        if files is not None and filename not in files:
+            marker = self.folder / ".no_exist" / self.commit / filename  # so that a copy of the cache needs no listing
+            with suppress(OSError):
+                marker.parent.mkdir(parents=True, exist_ok=True)
+                marker.touch()
         if files is not None and (filename not in files or self._failure is None):
             return filename in files
         if files is not None:

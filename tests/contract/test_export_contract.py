@@ -94,7 +94,7 @@ def check_language_model(family, adapter_only, folder):
     with pytest.raises(ConfigError, match="exists"):
         model.save_pretrained(out, adapter_only=not adapter_only, overwrite=True)
 
-    # AutoTokenizer gives every Qwen2 model Qwen's own rules, which this tokenizer of letters does not have.
+    # AutoTokenizer gives every Qwen2 model Qwen's byte-level alphabet, which this tokenizer of letters lacks.
     is_replaced = family == "qwen2" and not adapter_only
     tokenizer = (transformers.PreTrainedTokenizerFast if is_replaced else transformers.AutoTokenizer).from_pretrained(
         out
@@ -143,7 +143,17 @@ EXPORTS = {
         for family in ("llama", "qwen2", "qwen3")
     },
 }
-NOTICES = {"merged-qwen2": "PreTrainedTokenizerFast", "adapter": "generation_config"}
+NOTICES = {"adapter": "generation_config"}
+
+
+def test_a_merged_qwen2_with_other_splitting_rules_is_rejected(tmp_path):
+    write_language_model("qwen2", tmp_path / "base")
+    path = tmp_path / "base/tokenizer.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"pre_tokenizer": None}))
+    model = sparkdl.from_pretrained(tmp_path / "base")
+    with pytest.raises(ConfigError, match="adapter_only=True"):
+        model.save_pretrained(tmp_path / "out")
+    model.save_pretrained(tmp_path / "out", adapter_only=True)
 
 
 @pytest.mark.parametrize("name", EXPORTS)

@@ -107,6 +107,8 @@ def build_chat_tokenizer() -> Any:
     vocabulary = {token: i for i, token in enumerate([*specials, "#", " ", *LETTERS])}
     backend = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], unk_token="#"))
     backend.decoder = tokenizers.decoders.Fuse()
+    qwen_split = tokenizers.Regex(r"\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+")  # which an export of Qwen2 needs
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.Split(qwen_split, "isolated")
     backend.add_special_tokens(specials)
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|end|>")
     tokenizer.chat_template = (

@@ -10,11 +10,13 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl import nn
+from sparkdl._base.omissions import is_omitted
 from sparkdl._base.typing import Array, Shape
 from sparkdl.data import Chat, DataInfo
 from sparkdl.data.row_cost import COPY
 from sparkdl.data.spec import GENERATION as NAME
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.text.encoders import set_generation_options
 from sparkdl.errors import ConfigError
 from sparkdl.nn.generation import generate_tokens
 from sparkdl.nn.layer import Params
@@ -65,6 +67,8 @@ class Generation(Task):
         return pa.record_batch({"answer_tokens": counts[:, 0], "tokens": counts[:, 1]})
 
     def adapt_loss(self, loss: nn.Loss, net: nn.Layer, data: DataInfo) -> tuple[nn.Loss, DataInfo]:
+        if data.lengths and is_omitted(limit := get_chat_kind(data.spec).max_new_tokens):
+            data = set_generation_options(data, {"max_new_tokens": int(max(limit, *data.lengths.rows_by_tokens))})
         return loss, data  # which keeps the mean token counts
 
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:

@@ -5,13 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from sparkdl._base.omissions import is_omitted
 from sparkdl._base.sources import SettingSource
 from sparkdl._base.typing import Array
 from sparkdl.apps.tabular.recipes import DefaultRecipe
 from sparkdl.apps.text import defaults, finetune, finetuning_defaults, networks
 from sparkdl.apps.text.finetuning_defaults import fill_finetuning_defaults
-from sparkdl.apps.text.generation import get_chat_kind
 from sparkdl.apps.text.recipes import FineTuningRecipe, TextRecipe
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
@@ -20,7 +18,6 @@ from sparkdl.data.text.encoders import (
     drop_fine_tuned_encoder_weights,
     list_finetuned_encoders,
     list_pretrained_features,
-    set_generation_options,
 )
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.defaults import large_batch
@@ -104,9 +101,6 @@ class TextInputs(InputRecipe):
             )
         if not has_weights and checkpoint is None:
             finetune.check_input_order(fit_spec.model.net, info)
-        if info.spec.has_answers and info.lengths and is_omitted(limit := get_chat_kind(info.spec).max_new_tokens):
-            info = set_generation_options(info, {"max_new_tokens": int(max(limit, *info.lengths.rows_by_tokens))})
-            fit_spec = replace(fit_spec, info=info)
         prefixes = finetune.match_columns_to_encoders(fit_spec.model.net, info)
         if checkpoint is not None:
             recorded = checkpoint.get_run_metadata("encoders")

@@ -2,6 +2,7 @@
 
 import functools
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -9,8 +10,9 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim, pretrained, tuning
-from sparkdl.data import Category, Image, Text
+from sparkdl.data import Category, DataInfo, Image, Text
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.storage.upgrade import upgrade
 from sparkdl.strategies import AllReduce, ModelAveraging, ModelParallel, ParameterServer
 from tests.support.pretrained import GOLDEN, make_images
 from tests.support.spark_processes import ROOT
@@ -63,6 +65,26 @@ def test_a_model_that_read_text_as_categories_keeps_doing_so(tmp_path):
     assert fit(None, weights=tmp_path / "old").data.preprocess.column_kinds == {"text": Category()}
 
 
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_ngrams_read_the_whole_text_unless_a_stored_model_did_not(is_earlier, tmp_path):
+    model = fit(SMALL)
+    if is_earlier:
+        record = model.data.to_json()
+        del record["reading"]["splits_by_prompt"]
+        model = replace(model, data=DataInfo.from_json(upgrade("model", {"data": record, "history": []})["data"]))
+    model.save(tmp_path / "model")
+    first, second = sparkdl.load(tmp_path / "model").predict(["my " * 1000 + end for end in ("card", "fee")])
+    assert np.array_equal(first, second) == is_earlier == (not model.data.spec.reading.splits_by_prompt)
+
+
+def test_a_pair_that_exceeds_the_limit_only_together_is_counted(caplog):
+    rows = pd.DataFrame({"a": ["my card " * 2, "my card"], "b": ["bad fee", "my card card"], "y": ["p", "q"]})
+    net = {"name": str(GOLDEN / "bert"), "max_length": 8}
+    sparkdl.fit(rows, net, label="y", features=["a", "b"], epochs=1, workers=1)
+    assert "In 1 of 2 rows, column 'a' is truncated" in caplog.text
+    assert "column 'b' is truncated" not in caplog.text
+
+
 @pytest.mark.parametrize("name", ["ngrams", "frozen", "full"])
 @pytest.mark.quick_sample
 def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(name, caplog):
@@ -70,8 +92,9 @@ def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(name, capl
     kind = Text(KINDS[name].encoder, KINDS[name].tune, max_length=6, hash=64)
     rows = pd.DataFrame({"text": texts, "intent": list("aaabbc")})
     model = fit(kind, rows, valid=rows)
-    assert "2 of 3 training texts are too long" in caplog.text
+    assert "In 4 of 12 rows, column 'text' is truncated to fit the model's max_length of 6" in caplog.text
     p = model.predict(rows)
+    assert "In 2 of 6 rows, column 'text' is truncated" in caplog.text
     np.testing.assert_allclose(p, p[[0, 0, 0, 3, 3, 5]], atol=1e-5)
     assert len(np.unique(p[[0, 3, 5]], axis=0)) == 3
     one_by_one = [model.predict({"text": [text]})[0] for text in [np.nan, *texts[1:]]]

@@ -14,7 +14,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn, pretrained
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, TrainingError
 from sparkdl.planner.local_step import measure_step_time
 from sparkdl.train import MetricSet
 from sparkdl.train.metrics import MatchAccuracy
@@ -200,9 +200,7 @@ def test_sentence_transformers_embeds_queries_and_documents_as_they_were_trained
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"data": PAIRS[:3]}, "3 training rows are compared in 4 groups.*learned nothing.*size = 8"),
         ({"data": PAIRS.take(np.arange(0, 120, 10))}, "12 training rows .* learned little"),
-        ({"data": PAIRS[:10], "training": {"batch_size": 8}}, "training loss is 0"),  # one positive for all
         ({"valid": PAIRS.take([0, 10])}, "2 validation rows are compared in 4 groups"),
     ],
 )
@@ -210,6 +208,15 @@ def test_groups_without_negatives_are_reported(options, message, caplog):
     (warning,) = train(**options).verdict.warnings
     assert re.search(message, warning)
     assert warning in caplog.text
+
+
+def test_a_fit_without_any_negatives_fails():
+    with pytest.raises(TrainingError, match="training loss is 0"):
+        train(PAIRS[:10], training={"batch_size": 8})  # one positive for all
+    rows = PAIRS.take([0, 40])
+    with pytest.raises(TrainingError, match="group_size=None"):
+        train(rows)
+    assert train(rows, loss=nn.InBatchContrastive(group_size=None)).history[0]["loss"] > 0
 
 
 @pytest.mark.long

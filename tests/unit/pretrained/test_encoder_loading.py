@@ -22,6 +22,7 @@ from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.pretrained._extra import import_optional_module
 from sparkdl.pretrained.chat import ChatFormat
+from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.source import ModelSource
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from tests.support.pretrained import GOLDEN, TEXTS, make_images
@@ -170,7 +171,6 @@ def test_a_refusal_of_the_hub_names_its_cause(hub, waits, part, status, code, me
 @pytest.mark.parametrize(
     ("name", "is_reported"),
     [
-        ("encoder.layer.2.output.dense.bias", True),
         ("classifier.weight", True),  # which config.json does not declare
         ("cls.predictions.bias", False),
         ("embeddings.position_ids", False),
@@ -183,13 +183,24 @@ def test_a_stored_tensor_that_is_not_used_is_reported(folder, caplog, name, is_r
     assert [name in message for message in caplog.messages] == [True] * is_reported
 
 
+def test_a_layer_that_the_configuration_lacks_is_rejected_unless_a_checkpoint_needs_the_model(folder):
+    path = folder / "model.safetensors"
+    extra = {"encoder.layer.2.output.dense.bias": np.ones(2, np.float32)}
+    path.write_bytes(to_safetensors(from_safetensors(path.read_bytes()) | extra))
+    with pytest.raises(ConfigError, match=r"no place for encoder\.layer\.2"):
+        pretrained.load(folder)
+    source = ModelSource(str(folder), None)
+    source.stored_version = 2
+    assert load_from_source(source).weights
+
+
 def go_offline(hub, monkeypatch):
     hub.shutdown()
     hub.server_close()
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
 
 
-def test_a_cache_that_another_library_filled_works_offline(hub, monkeypatch, caplog):
+def test_a_cache_that_another_library_filled_works_offline_as_a_folder(hub, monkeypatch):
     from huggingface_hub import hf_hub_download
 
     for name in ("config.json", "model.safetensors"):
@@ -202,23 +213,22 @@ def test_a_cache_that_another_library_filled_works_offline(hub, monkeypatch, cap
         hf_hub_download("tiny/bert", name)
     go_offline(hub, monkeypatch)
     for revision in (None, COMMIT):
-        encoder = pretrained.load("tiny/bert", revision)
-        assert encoder.revision == COMMIT
+        with pytest.raises(ConfigError, match=r"lacks modules\.json") as refusal:
+            pretrained.load("tiny/bert", revision)
+        encoder = pretrained.load(str(refusal.value).split("'")[-2])
         np.testing.assert_allclose(encoder.encode(TEXTS), EXPECTED["bert"], atol=1e-5)
-    assert "lacks modules.json" in caplog.text
     with pytest.raises(ConfigError, match="HF_HUB_OFFLINE is set"):
         pretrained.load("tiny/bert", "other-branch")
 
 
 @pytest.mark.long
-def test_a_fit_resumes_offline_and_the_model_cache_alone_is_enough(hub, monkeypatch, tmp_path, caplog):
+def test_a_fit_resumes_offline_and_the_model_cache_alone_is_enough(hub, monkeypatch, tmp_path):
     rows = pa.table({"text": TEXTS * 2, "label": ["a", "b"] * 5})
     spec = sparkdl.DataSpec(["text"], "label", columns={"text": {"kind": "text", "encoder": "tiny/bert"}})
     options = {"checkpoints": str(tmp_path / "checkpoints"), "workers": 1}
     sparkdl.fit(rows, "mlp", spec, training={"epochs": 1}, **options)
     go_offline(hub, monkeypatch)
     assert sparkdl.fit(rows, "mlp", spec, training={"epochs": 2}, **options).data.encoders["text"].revision == COMMIT
-    assert "may differ" not in caplog.text
     shutil.rmtree(tmp_path / "HF_ASSETS_CACHE")
     assert pretrained.load("tiny/bert").revision == COMMIT
 

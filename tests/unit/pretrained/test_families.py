@@ -12,6 +12,7 @@ from sparkdl import nn, pretrained, tuning
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.data.text import encoders
 from sparkdl.errors import ConfigError
+from sparkdl.nn.layers import packed_attention
 from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.registry import check_config, get_family
@@ -116,11 +117,29 @@ def test_only_a_special_token_may_lack_an_embedding(family, head, is_special, tm
             load_from_source(ModelSource(str(folder), None), head=head)
 
 
-def test_a_causal_encoder_without_pooling_is_reported(tmp_path, caplog):
+def test_a_causal_encoder_without_pooling_takes_the_last_token(tmp_path):
     folder = shutil.copytree(GOLDEN / "llama", tmp_path / "llama")
     (folder / "config.json").write_text((folder / "config.json").read_text().replace("ForCausalLM", "Model"))
-    assert pretrained.load(folder).encode(["my card"]).shape == (1, 64)
-    assert "mean of its tokens" in caplog.text
+    encoder = pretrained.load(folder, prompt="my ")
+    encoder.export(tmp_path / "out")
+    assert encoder.net.pooling == pretrained.load(tmp_path / "out").net.pooling == "lasttoken"
+    kind = sparkdl.data.Text(folder)
+    stored = [encoders._load_column_encoder("x", kind, "", version) for version in (2, encoder.processor.version)]
+    assert [each.net.pooling for each in stored] == ["mean", "lasttoken"]
+
+
+@pytest.mark.parametrize("window", [0, 5])
+def test_recomputed_attention_weights_give_the_same_gradient(window, monkeypatch):
+    net = nn.TextDecoder(**BLOCK, key_heads=2, head_size=4)
+    rng = np.random.default_rng(0)
+    heads, dy = (rng.normal(size=(20, count, 4)).astype(np.float32) for count in (8, 4))
+    attention = packed_attention.PackedAttention(net, np.array([2, 9, 9]), True)
+    y, cache = attention.forward(heads, window)
+    monkeypatch.setattr(packed_attention, "MAX_KEPT_KEYS", 3)
+    same, smaller = attention.forward(heads, window)
+    assert [weights is None for weights in smaller[3]] == [False, True]
+    np.testing.assert_allclose(same, y, atol=1e-6)
+    np.testing.assert_allclose(attention.backward(smaller, dy), attention.backward(cache, dy), atol=1e-5)
 
 
 def test_long_rope_ends_at_the_original_length():
@@ -176,15 +195,16 @@ def test_an_embedding_model_that_names_a_language_model_classifies_with_its_own_
 
 
 @pytest.mark.long
-def test_only_fine_tuning_shortens_the_default_length(tmp_path, monkeypatch):
-    monkeypatch.setattr(encoders, "TUNED_LENGTH", 16)
+def test_fine_tuning_keeps_the_whole_length(tmp_path):
     base = write("modernbert", tmp_path / "base")
+    config = json.loads((path := tmp_path / "base/config.json").read_text())
+    path.write_text(json.dumps(config | {"max_position_embeddings": 2000}))
     model = sparkdl.fit(LABELED, base, label="y", **QUIET)
     model.save_pretrained(tmp_path / "out")
     given = sparkdl.fit(LABELED, {"name": base, "max_length": 40}, label="y", **QUIET)
     models = model, sparkdl.from_pretrained(tmp_path / "out"), given, sparkdl.from_pretrained(base)
-    assert [each.model.in_shape[0] for each in models] == [16, 16, 40, TOKENS["max_position_embeddings"]]
-    assert encoders.restore_encoders(model.data, None).encoders["x"].in_shape == (16,)
+    assert [each.model.in_shape[0] for each in models] == [2000, 2000, 40, 2000]
+    assert encoders.restore_encoders(model.data, None).encoders["x"].in_shape == (2000,)
 
 
 @pytest.mark.long

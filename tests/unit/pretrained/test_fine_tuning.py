@@ -90,14 +90,14 @@ def second(tmp_path):
     return tmp_path / "second"
 
 
-def fit_graph(second, inputs="ab", tune="full", depth=2, **options):
+def fit_graph(second, inputs="ab", tune="full", depth=2, features=("a", "b"), **options):
     """Fit a Graph whose nodes are in the reverse order of the features, without changing the weights."""
     first = pretrained.load(FIRST)
     nodes = [nn.Node(f"encoder_{name}", name, replace(first.to_finetuning_layer(tune), depth=depth)) for name in "ba"]
     graph = nn.Graph(nodes, [f"encoder_{name}" for name in inputs], [nn.Input(name, first.in_shape) for name in inputs])
     folders = {"a": FIRST, "b": second}
     columns = {name: {"kind": "text", "encoder": str(folder), "tune": tune} for name, folder in folders.items()}
-    spec = sparkdl.DataSpec(["a", "b"], "label", columns=columns)
+    spec = sparkdl.DataSpec(features, "label", columns=columns)
     net = nn.Sequential([graph, nn.Dense(2)])
     return sparkdl.fit(TWO_TEXTS, net, spec, optimizer={"lr": 1e-12}, schedule="constant", workers=1, **options)
 
@@ -107,13 +107,17 @@ def embed_columns(a, b):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("inputs", ["ab", "ba"])
-def test_each_column_of_a_graph_gets_its_own_encoder(second, inputs, caplog):
-    model = fit_graph(second, inputs)
+def test_each_column_of_a_graph_gets_its_own_encoder(second):
+    model = fit_graph(second)
     expected = embed_columns(pretrained.load(FIRST), pretrained.load(second))
     np.testing.assert_allclose(model.embed(TWO_TEXTS), expected, atol=1e-4)
     np.testing.assert_allclose(embed_columns(*map(model.get_encoder, "ab")), expected, atol=1e-4)
-    assert ("input 'b' receives the column 'a'" in caplog.text) == (inputs == "ba")
+
+
+def test_a_graph_with_its_inputs_in_another_order_is_rejected(second):
+    with pytest.raises(ConfigError, match=r'data.features = \["b", "a"\]'):
+        fit_graph(second, "ba")
+    assert fit_graph(second, "ba", features=["b", "a"], epochs=1).data.spec.features == ("b", "a")
 
 
 def test_an_encoder_layer_of_another_architecture_is_rejected(second):

@@ -188,12 +188,33 @@ def test_a_prediction_replaces_the_final_answer_of_a_chat(untuned):
 def test_rows_that_are_too_long_are_counted_and_never_cut(untuned, caplog):
     rows = pa.concat_tables([UNEVEN, pa.table({"prompt": ["a" * 96, "b"], "y": ["x", "y" * 96]})])
     assert untuned.evaluate(rows, 1) == pytest.approx(untuned.evaluate(UNEVEN, 1))
-    assert "In 2 of 14 rows, the chat has over 96 tokens, and is left out" in caplog.text
+    assert "In 2 of 14 rows, the chat has over 96 tokens (max_length), and is left out" in caplog.text
     assert untuned.predict_labels(["a" * 96, None]).tolist() == [None, None]
-    assert "In 1 of 2 rows, the chat has over 96 tokens, and gets no answer" in caplog.text
-    assert fit_briefly(rows, label="y").verdict.sample_rows == 12
+    assert "In 1 of 2 rows, the chat has over 96 tokens (max_length), and gets no answer" in caplog.text
+    with pytest.raises(DataError, match=r"2 of 14 have more\. Set model\.max_length = 96"):
+        fit_briefly(rows, label="y")
+    assert fit_briefly(rows, net={"name": LLAMA, "max_length": 96}, label="y").verdict.sample_rows == 12
     with pytest.raises(DataError, match="at most 9 tokens; all 12 have more"):
         fit_briefly(UNEVEN, net={"name": LLAMA, "max_length": 9}, label="y")
+
+
+def test_long_rows_are_learned_and_raise_the_default_length_of_answers(tmp_path, monkeypatch):
+    folder = copy_model(tmp_path / "llama", "config.json", max_position_embeddings=4096)
+    shutil.copy(f"{LLAMA}/model.safetensors", folder)
+    rows = pa.table({"prompt": ["a" * 800, "b"], "y": ["x" * 300, "y"]})
+    options = {"label": "y", "checkpoints": tmp_path / "steps"}
+    fit_briefly(rows, net=folder, **options).save(tmp_path / "model")
+    monkeypatch.setattr(loading, "CHAT_LENGTH", 64)  # a checkpoint keeps its length
+    resumed = fit_briefly(rows, net=folder, training={"epochs": 2}, **options)
+    for each in (resumed, sparkdl.load(tmp_path / "model")):
+        assert each.data.spec.columns["prompt"].max_new_tokens == max(each.data.lengths.rows_by_tokens) > 1100
+    given = fit_briefly(rows, net={"name": folder, "max_new_tokens": 256, "max_length": 2000}, label="y")
+    assert given.data.spec.columns["prompt"].max_new_tokens == 256
+
+
+def test_all_answers_to_a_prompt_stay_on_one_side_of_the_split():
+    rows = pd.DataFrame([{"prompt": f"ask {i}", "y": f"say {k % 7}"} for i in range(12) for k in range(11)])
+    assert fit_briefly(rows, {"valid_fraction": 0.4}, label="y").data.valid_rows in range(11, 132, 11)
 
 
 def test_an_answer_ends_at_the_bound_or_at_the_last_position_with_a_warning(untuned, caplog):

@@ -9,7 +9,7 @@ import pytest
 
 import sparkdl
 from sparkdl.apps.text.generation import get_chat_kind
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.records import encode_checksummed_json
 from tests.support import releases
 from tests.support.pretrained import GOLDEN
@@ -50,20 +50,19 @@ def reads_as_text(model, prompt):
 
 
 @pytest.mark.parametrize(
-    ("prompts", "net", "expected", "warns"),
+    ("prompts", "net", "expected"),
     [
-        ([FINISHED, OPEN], {}, "text", True),
-        ([WITH_AGENT, WITH_AGENT], {}, "text", True),
-        ([OPEN, OPEN], {}, "chat", False),
-        ([OPEN, FINISHED], {"prompt_format": "text"}, "text", False),
-        ([OPEN, "why"], {"prompt_format": "chat"}, "chat", False),
+        ([FINISHED, "why"], {}, "text"),
+        ([OPEN, OPEN], {}, "chat"),
+        ([OPEN, FINISHED], {"prompt_format": "text"}, "text"),
+        ([OPEN, "why"], {"prompt_format": "chat"}, "chat"),
     ],
 )
-def test_a_fit_chooses_one_reading_and_names_its_setting(prompts, net, expected, warns, caplog, tmp_path):
+def test_a_fit_chooses_one_reading_and_names_its_setting(prompts, net, expected, caplog, tmp_path):
     stream = io.StringIO()
     rows = pd.DataFrame({"messages": prompts, "y": ["a", "b"]})
     fit(rows, net, callbacks=[sparkdl.Progress(stream)]).save(tmp_path / "model")
-    assert ("prompt_format" in caplog.text) == warns
+    assert "prompt_format" not in caplog.text
     assert expected == "text" or "prompt_format" in stream.getvalue()
     assert reads_as_text(sparkdl.load(tmp_path / "model"), OPEN) == (expected == "text")
 
@@ -87,10 +86,17 @@ def test_only_a_language_model_has_a_prompt_format():
         sparkdl.from_pretrained(GOLDEN / "bert", prompt_format="text")
 
 
-def test_a_rating_beside_finished_chats_gets_a_warning(caplog):
-    fit(pd.DataFrame({"messages": [json.loads(FINISHED)] * 2, "y": [True, False]}))
-    assert "second answer" in caplog.text
-    assert "exclude=" in caplog.text
+@pytest.mark.parametrize("prompts", [[FINISHED, OPEN], [WITH_AGENT, WITH_AGENT]])
+def test_strings_that_may_be_chats_or_transcripts_need_a_format(prompts):
+    with pytest.raises(ConfigError, match='prompt_format = "text"'):
+        fit(pd.DataFrame({"messages": prompts, "y": ["a", "b"]}))
+
+
+def test_a_rating_beside_finished_chats_is_rejected():
+    rows = pd.DataFrame({"messages": [json.loads(FINISHED)] * 2, "y": [True, False]})
+    with pytest.raises(DataError, match=r"second answer.*omit label=.*exclude="):
+        fit(rows)
+    assert fit(rows, label=None, exclude=["y"]).data.train_rows == 2
 
 
 @pytest.mark.parametrize(("commit", "is_text"), [("58cd9250", True), ("bdf1e486", False)])
