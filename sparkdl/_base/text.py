@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 MAX_CHOICES = 30
-MACRO_AVERAGES = ("f1", "precision", "recall")  # other libraries give these names to the metrics of the positive class
+AVERAGED_METRICS = ("f1", "precision", "recall")  # whose names take a suffix such as "_macro"
 SYNONYMS = {"cross_entropy": "softmax_cross_entropy"}
 # What Keras, PyTorch, scikit-learn and Spark ML call the same thing. These names are suggested, but not accepted.
 FOREIGN_NAMES = {
@@ -97,8 +97,3 @@ def format_table(rows: Iterable[Sequence[str]], *, align: str = "<>") -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     specs = [f"{align[min(index, len(align) - 1)]}{width}" for index, width in enumerate(widths)]
     return "\n".join("  ".join(map(format, row, specs)).rstrip() for row in rows)
-
-
-def mark_macro(name: str) -> str:
-    """Return " (macro)" for the key of a macro average, such as "val_f1" or "test.recall", and "" for other keys."""
-    return " (macro)" if name.partition("/")[0].split(".")[-1].removeprefix("val_") in MACRO_AVERAGES else ""

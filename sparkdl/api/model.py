@@ -760,8 +760,8 @@ class TrainedModel:
             metrics: Metrics to compute instead of the model's own, given as names, objects or functions as in `fit`.
 
         Returns:
-            Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
-            warning and counted under "unseen_label_rows". With several `targets`, each also gets its own values, under
+            Values by metric name. Rows whose label is not in `classes` count as errors, but have no loss. They are
+            counted under "unseen_label_rows". With several `targets`, each also gets its own values, under
             "metric/target". A model of histories, such as a forecaster, is scored on the end of each history, and its
             baseline under "baseline_metric".
 

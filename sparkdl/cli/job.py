@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from sparkdl._base.credentials import redact
 from sparkdl._base.stopping import get_stop_request, use_stop_request
-from sparkdl._base.text import mark_macro
 from sparkdl._base.versions import create_dataframe
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
@@ -63,7 +62,7 @@ class TrainingJobResult(NamedTuple):
         splits = ("test", "valid", "train") if self.model.verdict is None else ("test",)
         split = next((s for s in splits if any(n.startswith(f"{s}.") for n in self.metrics)), "")
         lines = [
-            f"{name.replace('.', ' ')} {value:.4f}{mark_macro(name)}"
+            f"{name.replace('.', ' ')} {value:.4f}"
             for name, value in self.metrics.items()
             if name.startswith(f"{split}.") and isinstance(value, float)
         ]

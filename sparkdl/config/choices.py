@@ -43,7 +43,7 @@ from sparkdl.tasks.registry import APPLICATIONS
 from sparkdl.train import StopAtValue, TimeBudget
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping
 from sparkdl.train.metrics import Metric
-from sparkdl.train.metrics.metric_set import BINARY_NAMES, METRICS
+from sparkdl.train.metrics.metric_set import AVERAGE_NAMES, METRICS
 
 FORMS = ("name", "function", "layers")
 DEFAULT = "tabular"  # the model used if none is named
@@ -342,6 +342,6 @@ SCHEMA = Schema(
         Strategy: ClassRegistry(STRATEGIES),
         Topology: ClassRegistry(TOPOLOGIES),
     },
-    short_names={**SHORT_NAMES, **BINARY_NAMES},
+    short_names={**SHORT_NAMES, **AVERAGE_NAMES},
 )
 BRIEF_SCHEMA = Schema(SCHEMA.choices, omit_defaults=True)  # dumps only what is set

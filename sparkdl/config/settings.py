@@ -89,6 +89,7 @@ class RunOptions(NamedTuple):
         reads_contents: Whether inference inspects the values in lists, and a PyTorch module's label names and loss.
         guesses_features: Whether the features are inferred again, instead of being those of the checkpoint.
         imports_training_step: Whether a `LightningModule` trains with its `training_step`, and a module keeps the task.
+        scores_positive_class: Whether "f1", "precision" and "recall" of two classes do so, instead of averaging both.
         rate_chooses_tuning: Whether a low learning rate tunes all weights of a pretrained model instead of adapters.
     """
 
@@ -96,6 +97,7 @@ class RunOptions(NamedTuple):
     reads_contents: bool = True
     guesses_features: bool = True
     imports_training_step: bool = True
+    scores_positive_class: bool = True
     rate_chooses_tuning: bool = True
 
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jinja2
 
 from sparkdl._base.sources import DEFAULT
-from sparkdl._base.text import format_names, mark_macro
+from sparkdl._base.text import format_names
 from sparkdl.dashboard.curves import draw_curves
 from sparkdl.train.callbacks.progress import NOT_SHOWN, format_duration, format_epoch_line, format_metric
 from sparkdl.train.titles import LOSS_NOTE
@@ -109,7 +109,7 @@ def _tabulate_metrics(verdict: Mapping[str, Any] | None, epoch: Mapping[str, Any
         }
     names = list(dict.fromkeys(name for row in rows.values() for name in row))[:MAX_METRICS]
     body = [[title, *(_format_cell(name, row) for name in names)] for title, row in rows.items() if row]
-    titles = [name + mark_macro(name) for name in names]
+    titles = list(names)
     return [["" if verdict else f"epoch {epoch.get('epoch', '')}", *titles], *body] if body else []
 
 

@@ -38,7 +38,7 @@ from sparkdl.fitting.arguments.settings import (
 from sparkdl.fitting.arguments.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.fitting.guesses.short_form import Call, GivenArguments, complete_call
 from sparkdl.fitting.guesses.stored import read_resumed_settings
-from sparkdl.fitting.plan.patterns import warn_of_unmatched_patterns
+from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import CheckpointPlan
 from sparkdl.fitting.plan.training_plan import write_shards_and_plan
 from sparkdl.fitting.run.display import FitProgressDisplay, title_network
@@ -270,7 +270,8 @@ def run_fit(
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 display.show_plan(plan, request.recipe, dataset)
-                warn_of_unmatched_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
+                if dataset.start.checkpoint is None:  # which must resume with the patterns that it has
+                    require_matching_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
                 stop.raise_if_aborted()
                 train(plan, dataset, outcome, announce)
             refit_on_all_rows(request, plan, outcome)

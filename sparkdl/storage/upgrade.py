@@ -8,9 +8,11 @@ from __future__ import annotations
 import copy
 import json
 import logging
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal
 
+from sparkdl._base.text import AVERAGED_METRICS
 from sparkdl.errors import ModelFormatError, SparkdlError
 
 log = logging.getLogger(__name__)
@@ -61,6 +63,7 @@ READING_SINCE = {
 # The `ReadingOptions` that no numbered version had. They are off in every record that lacks them.
 LATER_READING = ("splits_by_prompt",)
 NGRAM_WORDS = 1000  # that the numbered versions read of a text by default
+METRIC_KEY = re.compile(r"(metrics|baseline|monitor|keep_best)$")  # the keys whose values name metrics
 # The `LocalStepPolicy` of versions 6 and 7. Earlier ones derived nothing, and checkpoints of later ones store theirs.
 LOCAL_STEPS = {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"}
 
@@ -160,6 +163,49 @@ def upgrade_run_settings(before: dict[str, Any], now: Mapping[str, Any]) -> None
         before["lake"].setdefault("options", {}).setdefault("encoding", "cp1252")
 
 
+def upgrade_metrics(model: Mapping[str, Any], history: list[Any], classes: int) -> tuple[dict[str, Any], list[Any]]:
+    """Keep the meaning of a model's "f1", "precision" and "recall", which were macro averages up to 0.9.0.
+
+    For two `classes` they are renamed, as in "f1_macro", also in the history, the verdict and the settings.
+    """
+    recorded = {key.removeprefix("val_") for epoch in history for key in epoch}
+    old = _list_plain_macro_averages(model["metrics"], "kind", recorded)
+    average = "all_classes" if classes < 2 else "macro" if classes == 2 else "auto"
+    metrics = [metric | {"average": average} if metric in old else metric for metric in model["metrics"]]
+    upgraded = {**model, "metrics": metrics}
+    if not old or classes != 2:
+        return upgraded, history
+    names = [metric["kind"] for metric in old]
+    scores = {key: _mark_macro(model[key], names) for key in ("verdict", "settings") if key in model}
+    return upgraded | scores, _mark_macro(history, names, is_metric=True)
+
+
+def upgrade_evaluation(record: dict[str, Any]) -> dict[str, Any]:
+    """Name the average in the gate's result of a version or a run. Up to 0.9.0, a plain "f1" was the macro average."""
+    if (record.get("evaluation") or {}).get("metric") not in AVERAGED_METRICS:
+        return record
+    return record | {"evaluation": record["evaluation"] | {"metric": f"{record['evaluation']['metric']}_macro"}}
+
+
+def _list_plain_macro_averages(metrics: list[Any], tag: str, recorded: Collection[str]) -> list[Any]:
+    """Select the stored metrics that are macro averages, and were recorded under a name without "_macro"."""
+    plain = [{tag: name, "average": "auto"} for name in AVERAGED_METRICS if name in recorded]
+    old = [each | {"average": average} for each in plain if each not in metrics for average in ("macro", "all_classes")]
+    return [metric for metric in metrics if metric in old]
+
+
+def _mark_macro(value: Any, names: Collection[str], is_metric: bool = False) -> Any:
+    """Copy a record, and append "_macro" to the metric `names` in those parts that are about metrics."""
+    if isinstance(value, list):
+        return [_mark_macro(item, names, is_metric) for item in value]
+    if isinstance(value, dict) and "average" not in value:
+        return {
+            _mark_macro(key, names, is_metric): _mark_macro(item, names, is_metric or bool(METRIC_KEY.search(key)))
+            for key, item in value.items()
+        }
+    return f"{value}_macro" if is_metric and isinstance(value, str) and value.removeprefix("val_") in names else value
+
+
 def iter_unstored_identities(identity: str) -> Iterator[str]:
     """Yield the identities that 0.7.0, which stored only their hash, may have given to a retraining run."""
     *data, settings = json.loads(identity)
@@ -184,6 +230,9 @@ def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
     for section, table in config.items():
         if isinstance(table, Mapping):
             config[section] = {RENAMED_KEYS.get(f"{section}.{key}", key): value for key, value in table.items()}
+    if old := _list_plain_macro_averages(config.get("training", {}).get("metrics", []), "name", AVERAGED_METRICS):
+        names = [metric["name"] for metric in old]  # which callbacks monitored without "_macro"
+        config |= {key: _mark_macro(config[key], names) for key in config.keys() & {"training", "checkpoint", "tune"}}
     for sections in (config, config.get("omitted", {})):
         if "data" in sections:
             sections["data"] = {key: value for key, value in sections["data"].items() if key != "defaults_version"}
@@ -250,6 +299,7 @@ def _upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
             "reads_contents": revision >= 3,
             "guesses_features": revision >= 4,
             "imports_training_step": revision >= 5,
+            "scores_positive_class": False,
             "rate_chooses_tuning": False,
         }
     return settings

@@ -40,10 +40,11 @@ def analyze_residuals(predicted: Array, actual: Array) -> ErrorAnalysis:
 
 
 def analyze_confusion(p: Array, actual: Array, classes: Sequence[Label]) -> ErrorAnalysis:
-    """Analyze probabilities p (N, K) against class indices (N,). Rows with a negative index are left out."""
-    is_known = actual >= 0
-    summary = _summarize_classes(p[is_known], actual[is_known], [str(name)[:MAX_CLASS_NAME] for name in classes])
-    confidence = np.where(is_known & (p.argmax(axis=1) != actual), p.max(axis=1), -1.0)
+    """Analyze probabilities p (N, K) against class indices (N,). K stands for any class that the model lacks."""
+    if (actual >= len(classes)).any():
+        p, classes = np.pad(p, ((0, 0), (0, 1))), (*classes, "(unseen)")
+    summary = _summarize_classes(p, actual, [str(name)[:MAX_CLASS_NAME] for name in classes])
+    confidence = np.where(p.argmax(axis=1) != actual, p.max(axis=1), -1.0)
     worst = np.argsort(-confidence, kind="stable")[: min(MAX_MISTAKES, int((confidence >= 0).sum()))]
     mistakes = [
         {"actual": str(classes[actual[i]]), "predicted": str(classes[p[i].argmax()]), "sure": float(confidence[i])}

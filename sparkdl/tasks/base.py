@@ -301,7 +301,10 @@ class Task(TaskLifecycle, ABC):
         return {"target_shape": (len(classes),)} if is_synthetic else {}
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
-        """Convert stored labels to the targets of the loss. Return them and a mask (N,) of those that `data` knows."""
+        """Convert stored labels to the targets of the loss. Return them and a mask (N,) of those that `data` knows.
+
+        An unknown class gets the index `len(data.classes)`.
+        """
         return y.astype(data.spec.dtype), np.ones(len(y), bool)
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:

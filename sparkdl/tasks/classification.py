@@ -72,8 +72,8 @@ class Classification(Task):
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         assert data.labels is not None
-        index = data.labels.encode(y, unknown=-1)
-        return index, index >= 0
+        index = data.labels.encode(y, unknown=len(data.classes))
+        return index, index < len(data.classes)
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
         classes = dict.fromkeys(label for data in datasets for label in data.classes)

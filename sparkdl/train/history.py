@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.plotting import create_subplots, escape_label
-from sparkdl._base.text import format_table, mark_macro
+from sparkdl._base.text import format_table
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.figures import save_figure
 from sparkdl.storage.records import stringify_non_finite
@@ -130,7 +130,7 @@ class History:
         if len(rows) > TABLE_ROWS:
             half = TABLE_ROWS // 2
             rows = [*rows[:half], ["..."] * len(names), *rows[-half:]]
-        return format_table([[name + mark_macro(name) for name in names], *rows], align=">")
+        return format_table([list(names), *rows], align=">")
 
     def plot(self, path: str | os.PathLike[str] | None = None, *, overwrite: bool = False) -> Figure:
         """Plot the training and validation curves of the loss and each metric.

@@ -202,9 +202,12 @@ class TrainingLoop:
         """
         try:
             yield
-        except TrainingError:
-            if self.run.step:
-                self._save_final_checkpoint()
+        except TrainingError as error:
+            try:
+                if self.run.step:
+                    self._save_final_checkpoint()
+            except TrainingError as unsaved:  # must not hide the first error
+                raise error from unsaved
             raise
 
     def _save_final_checkpoint(self) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from sparkdl._base.text import MACRO_AVERAGES
+from sparkdl._base.text import AVERAGED_METRICS
 
 ACRONYMS = {word: word.upper() for word in ("auc", "f1", "mae", "mase", "mb", "mse", "ndcg", "rmse")}
 ACRONYMS |= {"iou": "IoU", "r2": "R²"}
 # A key that is not listed is its own title, with spaces for its underscores.
 TITLES = {
-    **{name: f"{ACRONYMS.get(name, name)} (macro)" for name in MACRO_AVERAGES},
-    **{f"{name}_binary": f"{ACRONYMS.get(name, name)} (positive class)" for name in MACRO_AVERAGES},
+    **{f"{name}_macro": f"{ACRONYMS.get(name, name)} (macro)" for name in AVERAGED_METRICS},
+    **{f"{name}_binary": f"{ACRONYMS.get(name, name)} (positive class)" for name in AVERAGED_METRICS},
     "coverage_80": "coverage of the 80 % interval",
     "pinball": "pinball loss",
     "sent_mb": "data sent by one worker (MB per epoch)",

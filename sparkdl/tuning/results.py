@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.codec.toml import to_toml
-from sparkdl._base.text import format_table, mark_macro
+from sparkdl._base.text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.tuning.journal import TrialRecord
@@ -83,7 +83,7 @@ class SearchResult:
 
     def __repr__(self) -> str:
         rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
-        lines = [format_table([[name + mark_macro(name) for name in self._column_names], *rows], align=">")]
+        lines = [format_table([list(self._column_names), *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
         if len(self.records) > MAX_SHOWN_TRIALS:
             lines.append(f"... and {len(self.records) - MAX_SHOWN_TRIALS} more")
@@ -108,7 +108,7 @@ def format_trial_line(record: TrialRecord) -> str:
     if record.error is not None:
         return f"trial {record.trial.number}  failed: {record.error}  {values}"
     epochs = f"epoch {record.epochs}/{record.total}"
-    score = f"{record.monitor} {record.score:.4g}{mark_macro(record.monitor)}"
+    score = f"{record.monitor} {record.score:.4g}"
     return f"trial {record.trial.number}  {score}  {epochs}  {record.seconds:.1f} s  {values}"
 
 

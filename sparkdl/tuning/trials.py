@@ -29,7 +29,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import FitRequest, resolve_arguments
 from sparkdl.fitting.arguments.settings import UNNAMED
 from sparkdl.fitting.plan.networks import drop_input_layer
-from sparkdl.fitting.plan.patterns import warn_of_unmatched_patterns
+from sparkdl.fitting.plan.patterns import require_matching_patterns
 from sparkdl.fitting.plan.resume import StartingPoint
 from sparkdl.fitting.plan.training_plan import FitPlan, plan_training
 from sparkdl.fitting.plan.workers import describe_cluster
@@ -117,7 +117,8 @@ class TrialFactory:
             fit_spec = self.build_fit_spec({})
         except TypeError:
             return None
-        warn_of_unmatched_patterns(self.settings.optimizer, fit_spec.model.layout)
+        if not any(key.startswith("model.") for key in self.tune.space.distributions):  # other trials may match
+            require_matching_patterns(self.settings.optimizer, fit_spec.model.layout)
         return fit_spec
 
     @cached_property

@@ -81,7 +81,8 @@ def list_scenarios(network):
         yield f"{rows}", rows, {}, None
     for rows in (5_000, 300_000):
         for name, settings in (SETTINGS | (TABULAR_SETTINGS if network == "tabular" else {})).items():
-            yield f"{rows} {name}", rows, settings, None
+            if (rows, name) != (300_000, "best"):  # which is refused
+                yield f"{rows} {name}", rows, settings, None
         for name, strategy in STRATEGIES.items() if network in ("tabular", "mlp", "named_classifier") else ():
             yield f"{rows} {name}", rows, {}, strategy
 

@@ -169,8 +169,8 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
         metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
     except ValueError as e:
         raise ConfigError(f"Calibration requires a classifier with two classes. {e}") from e
-    reducer = functools.partial(sum_metrics, metrics)
-    sums, _ = sum_over_data_shards(scorer, data, reducer, metrics.accumulator_size, workers)
+    reducer = functools.partial(sum_metrics, metrics, len(scorer.data.classes))
+    sums, *_ = sum_over_data_shards(scorer, data, reducer, metrics.accumulator_size, workers)
     return Calibration((scorer.classes or (0, 1))[1], sums[-3 * BINS :].reshape(3, BINS))
 
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._base.text import format_names, format_table, mark_macro
+from sparkdl._base.text import format_names, format_table
 from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.open_columns import bind_columns
-from sparkdl.api.inspection.evaluate import drop_null_rows
+from sparkdl.api.inspection.evaluate import MAX_UNSEEN_CLASSES, drop_null_rows
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, draw_differences
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.dashboard.card import render_comparison
@@ -42,14 +42,14 @@ class Comparison:
 
     Attributes:
         rows: Number of rows that all models were scored on.
-        metrics: Values by model and metric. "f1" is the macro average over the classes that occur or are predicted.
+        metrics: Values by model and metric. "f1" scores the second of two classes, and is the macro average of more.
         differences: An entry for each model after the first and each metric. "difference" is the model's value minus
             the first model's, and "low" and "high" bound its 95 % interval. "finding" is "better" or "worse"
             ("different" for a metric without a direction), "within the noise" if the interval includes 0, or "too few
             rows" below 10 rows.
         per_class: The "precision", "recall", "f1" and "support" by model and class. The support is the weighted number
             of rows, or of a tagger's words. Without classes, each model's entry is empty.
-        notes: Sentences about excluded rows and about classes that a model lacks.
+        notes: Sentences about omitted metrics and about classes that a model lacks.
     """
 
     rows: int
@@ -68,12 +68,11 @@ class Comparison:
     def format_tables(self) -> dict[str, list[list[str]]]:
         """Return the header and the rows of each table, by title."""
         first = next(iter(self.metrics))
-        titles = {name: name + mark_macro(name) for name in self.metrics[first]}
-        rows = [[titles[name], *(f"{own[name]:.4g}" for own in self.metrics.values())] for name in titles]
+        rows = [[name, *(f"{own[name]:.4g}" for own in self.metrics.values())] for name in self.metrics[first]]
         tables = {f"Metrics on {self.rows:,} test rows": [["metric", *self.metrics], *rows]}
         for model, differences in self.differences.items():
             cells = ("{difference:+.3g}", "{low:+.3g} to {high:+.3g}", "{finding}")
-            rows = [[titles[name], *(cell.format_map(each) for cell in cells)] for name, each in differences.items()]
+            rows = [[name, *(cell.format_map(each) for cell in cells)] for name, each in differences.items()]
             tables[f"{model} minus {first}"] = [["metric", "difference", "95 % interval", f"{model} is"], *rows]
         if classes := self.per_class[first]:
             columns = [(model, metric.name) for model in self.metrics for metric in CLASS_METRICS]
@@ -89,8 +88,8 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     """Evaluate models on the same labelled rows, and estimate the uncertainty of their differences from the first.
 
     The metrics are the task's primary one and those that all models have, and for classes also accuracy and F1. Classes
-    are matched by name. A model gives probability 0 to a class that it lacks, and rows of a class that all models lack
-    are excluded. Perplexities are per token of the first model, so the tokenizers may differ.
+    are matched by name. A model gives probability 0 to a class that it lacks. If all models lack it, only the log loss
+    omits its rows. Perplexities are per token of the first model, so the tokenizers may differ.
 
     The intervals come from a paired bootstrap over 100 random groups of rows. They assume independent rows, and do
     not include the variation between training runs.
@@ -130,16 +129,20 @@ def compare(models: Models, data: Dataset, *, label: str | None = None) -> Compa
     evaluator = MultiModelEvaluator.from_models(loaded, (*wanted, *last), first.data.evaluation_spec, "compare")
     # Rows that look equal to the first model may differ in the features of another.
     evaluator = replace(evaluator, separates_copies=True)
-    ((buckets, _, unknown),) = evaluator.evaluate_tables([_read_examples(loaded, data)])
+    examples = _read_examples(loaded, data)
+    ((buckets, _, unknown, unseen),) = evaluator.evaluate_tables([examples])
     if not buckets[0, :, 1].any():
         raise DataError(f"compare needs known labels; got none, and {unknown:,} others. Spell them as in training.")
+    if 1 < len(unseen) <= MAX_UNSEEN_CLASSES:  # each of them lowers a macro average
+        evaluator = evaluator.with_unseen(tuple(sorted(unseen)))
+        buckets = evaluator.evaluate_tables([examples])[0].buckets
     totals = dict(zip(named, buckets.sum(axis=1), strict=True))
     metric_set = evaluator.metric_sets[0]
     metrics = {name: _compute_metrics(metric_set, total) for name, total in totals.items()}
     differences = {name: dict(_subtract(metric_set, buckets[[i, 0]])) for i, name in enumerate(named) if i}
     classes = evaluator.targets.classes
-    per_class = {name: dict(_score_classes(classes, total)) for name, total in totals.items()}
-    notes = [f"{unknown:,} rows are excluded, because no model knows their label."] if unknown else []
+    per_class = {name: dict(_score_classes(classes, metric_set, total)) for name, total in totals.items()}
+    notes = [f"{unknown:,} rows count as errors, because no model knows their label."] if unknown else []
     notes += [f"{metric.name} is left out, because it is a function. Call evaluate." for metric in functions]
     for name, model in named.items():
         if lacked := [str(each) for each in classes if each not in model.classes]:
@@ -210,8 +213,11 @@ def _subtract(metric_set: MetricSet, buckets: Array) -> Iterator[tuple[str, dict
         yield name, {"difference": own[name] - reference[name], "low": low, "high": high, "finding": finding}
 
 
-def _score_classes(classes: Sequence[Label], sums: Array) -> Iterator[tuple[Label, dict[str, float]]]:
+def _score_classes(
+    classes: Sequence[Label], metric_set: MetricSet, sums: Array
+) -> Iterator[tuple[Label, dict[str, float]]]:
     """Yield each class with its precision, recall, F1 and support. `sums` must end with the accumulator of `F1`."""
-    counts = sums[len(sums) - 3 * len(classes) :].reshape(3, len(classes)).T.tolist()
+    width = len(classes) + len(metric_set.unseen.labels if metric_set.unseen else ())
+    counts = sums[len(sums) - 3 * width :].reshape(3, width).T[: len(classes)].tolist()
     for label, (hits, predicted, actual) in zip(classes, counts, strict=True):
         yield label, {m.name: m.score(hits, predicted, actual) for m in CLASS_METRICS} | {"support": actual}

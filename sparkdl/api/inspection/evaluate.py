@@ -25,13 +25,15 @@ from sparkdl.strategies.copies import has_clusters
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
 from sparkdl.train.metrics.function import MAX_VALUES, bind_functions, list_metrics
-from sparkdl.train.metrics.metric_set import explain_macro_averages
+from sparkdl.train.metrics.metric_set import UnseenClasses
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
 
 
 log = logging.getLogger(__name__)
+
+MAX_UNSEEN_CLASSES = 1000  # that are told apart in a macro average or a confusion matrix
 
 Batches = Iterator[tuple[Array, Array, Array | None]]  # encoded features, targets, weights
 ShardReducer = Callable[[Scorer, int, Batches], Array]  # (scorer, shard index, batches) -> float64 sums
@@ -41,34 +43,34 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     """Compute the loss and metrics on labelled data. See `TrainedModel.evaluate`."""
     targets = tuple(map(str, scorer.targets)) if len(scorer.targets) > 1 else ()
     metrics = bind_functions(metrics, scorer.data.classes)
+    classes = len(scorer.data.classes)
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
     size = metric_set.accumulator_size + MAX_VALUES * len(metric_set.function_metrics)
-    sums, excluded = sum_over_data_shards(scorer, data, functools.partial(sum_metrics, metric_set), size, workers)
-    metric_set = replace(metric_set, rows=int(sums[2]) + excluded)  # the third sum counts the evaluated rows
+    reducer = functools.partial(sum_metrics, metric_set, classes)
+    sums, unseen_rows, info = sum_over_data_shards(scorer, data, reducer, size, workers)
+    metric_set = _adapt_to_rows(metric_set, classes, info)
     for warning in metric_set.list_warnings(scorer.data.evaluation_spec.weight is not None):
         log.warning("%s", warning)
     results = scorer.bound_task.drop_undefined_metrics(metric_set.results(sums))
-    return results | ({"unseen_label_rows": excluded} if excluded else {})
+    return results | ({"unseen_label_rows": unseen_rows} if unseen_rows else {})
 
 
 def convert_metrics(scorer: Scorer, metrics: Any) -> tuple[Metric, ...]:
     """Convert the `metrics` argument of `TrainedModel.evaluate` to the objects that suit the model's task."""
     converted = [convert_argument_to_config(Metric, metric, "metrics") for metric in list_metrics(metrics)]
-    for warning in explain_macro_averages(converted, scorer.model.loss, scorer.data.classes):
-        log.warning("%s", warning)
     return tuple(map(scorer.bound_task.adapt_metric, converted))
 
 
 def sum_over_data_shards(
     scorer: Scorer, data: Dataset, reducer: ShardReducer, max_size: int, workers: int = 0
-) -> tuple[Array, int]:
+) -> tuple[Array, int, DataInfo]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
 
     The reducer receives the rows in a pseudo-random order, in which duplicate rows are adjacent. It returns at most
-    `max_size` sums.
+    `max_size` sums. Labels that the model lacks get the indices after its classes.
 
     Returns:
-        The sum of the results, and the number of rows excluded because their label is not a known class.
+        The sum of the results, the number of rows whose label the model lacks, and the description of the rows.
     """
     examples = scorer.bound_task.make_examples(data, scorer.data.evaluation_spec)
     return _sum_over_examples(scorer, drop_null_rows(examples, scorer.data), reducer, max_size, workers)
@@ -83,7 +85,7 @@ def drop_null_rows(rows: Any, info: DataInfo) -> Any:
 
 def _sum_over_examples(
     scorer: Scorer, data: Dataset, reducer: ShardReducer, max_size: int, workers: int, separates_copies: bool = False
-) -> tuple[Array, int]:
+) -> tuple[Array, int, DataInfo]:
     info = scorer.data
     spec = info.evaluation_spec
     if scorer.model.loss.compared_rows:
@@ -105,28 +107,34 @@ def _sum_over_examples(
         evaluate_shard = functools.partial(_evaluate_data_shard, shared, classes)
         total = backend.tree_aggregate(shards, evaluate_shard, PartialResult.add_in_place, depth)
     sums, counts = np.split(total.metrics, [-2 - len(scorer.categorical_input_slices)])
-    rows, excluded, *unseen = map(int, counts)
+    rows, unseen_rows, *unseen = map(int, counts)
     log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)
-    if excluded:
-        _report_unseen_labels(LabelMap(info.classes), shards.info.classes[classes], excluded, rows)
-    return sums, excluded
+    if unseen_rows:
+        _report_unseen_labels(LabelMap(info.classes), shards.info.classes[classes], unseen_rows, rows)
+    return sums, unseen_rows, shards.info
 
 
-def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:
+def _adapt_to_rows(metrics: MetricSet, classes: int, info: DataInfo) -> MetricSet:
+    """Prepare the metrics of a model with this number of classes for the rows that `info` describes."""
+    labels = info.classes[classes:][:MAX_UNSEEN_CLASSES]
+    return replace(metrics, rows=info.train_rows, unseen=UnseenClasses(classes, labels) if labels else None)
+
+
+def sum_metrics(metrics: MetricSet, classes: int, scorer: Scorer, shard: int, batches: Batches) -> Array:
     """Run the model on the batches of one data shard, and return the sums from which loss and metrics are computed."""
-    metrics = replace(metrics, rows=scorer.data.train_rows)
+    metrics = _adapt_to_rows(metrics, classes, scorer.data)
     sums = metrics.create_accumulator(first_row=scorer.data.get_shard_start_row(shard))
     for x, y, w in batches:
         metrics.update(sums, scorer.model.predict_raw(scorer.params, x, prepare=True), y, w)
     return sums
 
 
-def _report_unseen_labels(training_labels: LabelMap, example: Label, excluded_rows: int, total_rows: int) -> None:
+def _report_unseen_labels(training_labels: LabelMap, example: Label, unseen_rows: int, total_rows: int) -> None:
     known = training_labels.label_preview
-    problem = f"{excluded_rows:,} of {total_rows:,} rows have a label, such as {example!r}, that is not one of {known}."
-    if excluded_rows == total_rows:
+    problem = f"{unseen_rows:,} of {total_rows:,} rows have a label, such as {example!r}, that is not one of {known}."
+    if unseen_rows == total_rows:
         raise DataError(f"{problem} Labels must be spelled as in the training data.")
-    log.warning("%s These rows are excluded from the metrics.", problem)
+    log.warning("%s These rows count as errors, and have no loss.", problem)
 
 
 def _evaluate_data_shard(
@@ -140,9 +148,9 @@ def _evaluate_data_shard(
     def read_batches() -> Batches:
         most = min(scorer.max_rows_per_chunk, scorer.model.choose_inference_batch_size(scorer.params.dtype))
         for x, y, w in reader.iter_training_batches(scorer.model.loss.compared_rows or most):
-            keep = y.reshape(len(y), -1).max(axis=1) < num_classes if num_classes else np.ones(len(y), bool)
-            counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
-            yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])
+            unseen = (y.reshape(len(y), -1).max(axis=1) >= num_classes).sum() if num_classes else 0
+            counts[:] += [len(y), unseen, *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
+            yield x, y, w
 
     try:
         sums = reducer(scorer, shard.part, read_batches())

@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._base.limits import MAX_REPEATS, check_limit, check_memory
 from sparkdl._base.plotting import create_subplots, escape_label
-from sparkdl._base.text import format_table, mark_macro
+from sparkdl._base.text import format_table
 from sparkdl._base.typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
@@ -52,7 +52,7 @@ class Importance:
     def __repr__(self) -> str:
         rows = [(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.list_feature_importances()]
         table = format_table(rows, align="<><")
-        score = f"{self.metric} {self.score:.4g}{mark_macro(self.metric)}"
+        score = f"{self.metric} {self.score:.4g}"
         return f"{score}; permutation importance (mean ± standard deviation)\n{table}"
 
     def list_feature_importances(self) -> list[tuple[str, float, float]]:
@@ -111,7 +111,7 @@ def _measure_importance(
     model = scorer.model
     metric = metric or find_metric_for_loss(model.loss) or scorer.bound_task.primary_metric
     adapted = scorer.bound_task.adapt_metric(convert_argument_to_config(Metric, metric, "metric"))
-    metrics = MetricSet(model.loss, (adapted,), model.out_shape)
+    metrics = MetricSet(model.loss, (adapted,), model.out_shape).allow_unseen(scorer.data.classes)
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size
@@ -119,7 +119,7 @@ def _measure_importance(
     owners = map_inputs_to_features(scorer.data, columns)
     positions = [np.flatnonzero(owners == i) for i in range(len(columns))]
     reducer = functools.partial(_sum_metrics_with_shuffled_features, metrics, positions, repeats, rows, seed)
-    sums, _ = _sum_over_examples(scorer, examples, reducer, size, workers, separates_copies=True)
+    sums, *_ = _sum_over_examples(scorer, examples, reducer, size, workers, separates_copies=True)
     sums = sums.reshape(-1, metrics.accumulator_size)
     if not sums[0].any():
         raise DataError("importance requires rows with a positive weight; all rows have weight 0.")

@@ -19,13 +19,14 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl._base.typing import Array
+from sparkdl._base.typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data import DataInfo
+from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import ValidatedLabeledRows
@@ -38,11 +39,12 @@ from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks import Task
 from sparkdl.train import Metric, MetricSet
+from sparkdl.train.metrics.metric_set import UnseenClasses
 
 BUCKETS = 100  # hash buckets that the bootstrap resamples
 MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
 TABLE = "__table"  # column with the index of the dataset that a row came from
-RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
+RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long, labels string"
 
 
 class GroupedMetricSums(NamedTuple):
@@ -51,12 +53,14 @@ class GroupedMetricSums(NamedTuple):
     Attributes:
         buckets: Sums (M, BUCKETS, size) for rows grouped by hash. Rows with the same `data.key` share a bucket.
         slices: Sums (M, size) over the rows that have a given value in a column, keyed by (column, value).
-        unknown: Number of rows skipped because no model knows their label.
+        unknown: Number of rows whose label no model knows. They count as errors.
+        unseen: Those labels, if a row has only one.
     """
 
     buckets: Array
     slices: dict[tuple[str, str], Array]
     unknown: int = 0
+    unseen: frozenset[Label] = frozenset()
 
     def plus(self, other: GroupedMetricSums) -> GroupedMetricSums:
         """Return the combined metric sums of two sets of evaluation rows.
@@ -72,7 +76,9 @@ class GroupedMetricSums(NamedTuple):
                     f"evaluation.slices names {name!r}, which has {values:,} values (limit: {MAX_SLICE_VALUES:,}). "
                     "Use a coarser column."
                 )
-        return GroupedMetricSums(self.buckets + other.buckets, slices, self.unknown + other.unknown)
+        return GroupedMetricSums(
+            self.buckets + other.buckets, slices, self.unknown + other.unknown, self.unseen | other.unseen
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -88,6 +94,7 @@ class MultiModelEvaluator:
     contrasts: bool = False
     baseline: Array | None = None
     separates_copies: bool = False  # whether equal rows count as independent, instead of sharing a bucket
+    unseen: tuple[Label, ...] = ()  # labels that no model knows. Without them, all such labels count as one class
 
     @classmethod
     def from_models(
@@ -105,9 +112,14 @@ class MultiModelEvaluator:
             if isinstance(loss, PerStep):  # entities are decoded from the aligned outputs
                 loss = replace(loss, tags=tuple(map(str, targets.classes)))
             with reraise_as(ConfigError, origin, ValueError):
-                metric_sets.append(MetricSet(loss, metrics, shape))
+                metric_sets.append(MetricSet(loss, metrics, shape).allow_unseen(targets.classes))
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
         return cls(scorers, tuple(metric_sets), specs, task, targets)
+
+    def with_unseen(self, labels: tuple[Label, ...]) -> MultiModelEvaluator:
+        """Return a copy that counts each of these labels, which no model knows, as a class of its own."""
+        unseen = UnseenClasses(len(self.targets.classes), labels)
+        return replace(self, unseen=labels, metric_sets=tuple(replace(m, unseen=unseen) for m in self.metric_sets))
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -153,7 +165,11 @@ class MultiModelEvaluator:
             drawn = np.random.default_rng([start, *hashes[:1].tolist()]).integers(BUCKETS, size=len(y))
             bucket = np.where(counts[index] > 1, drawn, bucket)
         w = np.ones(len(y)) if w is None else w[keep]
-        y, has_label = self.task.encode_targets(y, self.targets)
+        labels = y
+        y, is_known = self.task.encode_targets(labels, self.targets)
+        unseen = frozenset(labels[~is_known].tolist() if y.ndim == 1 else ())
+        if self.unseen:
+            y = LabelMap((*self.targets.classes, *self.unseen)).encode(labels, len(self.targets.classes))
         if self.contrasts:  # known anomalies count as shuffled rows do
             y = np.where(y == 1, 1.0, float(is_shuffled))
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
@@ -162,17 +178,14 @@ class MultiModelEvaluator:
         if self.baseline is not None:
             constant = np.repeat(self.baseline, len(y), axis=0)
             z.append(self.task.align_outputs(constant, self.models[0].data, self.targets))
-        z = [part[has_label] for part in z]
-        y = y[has_label]
-        w = w[has_label]
-        bucket = bucket[has_label]
         slices: dict[tuple[str, str], Array] = {}
         for name in self.slices:
-            values = chunk.column(name).filter(pa.array(usable)).filter(pa.array(has_label)).dictionary_encode("encode")
-            sums = self._sum_metrics_by_group(z, y, w, values.indices.to_numpy(), len(values.dictionary))
+            values = chunk.column(name).filter(pa.array(usable)).dictionary_encode("encode")
+            sums = self._sum_metrics_by_group(z, y, w, is_known, values.indices.to_numpy(), len(values.dictionary))
             for i, value in enumerate(values.dictionary):
                 slices[name, _format_column_value(value.as_py())] = sums[:, i]
-        return GroupedMetricSums(self._sum_metrics_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
+        buckets = self._sum_metrics_by_group(z, y, w, is_known, bucket, BUCKETS)
+        return GroupedMetricSums(buckets, slices, int((~is_known).sum()), unseen)
 
     def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[ValidatedLabeledRows]:
         """Convert an Arrow batch to each model's inputs and labels. Return [] if any model has no usable rows."""
@@ -188,7 +201,13 @@ class MultiModelEvaluator:
         return encoded
 
     def _sum_metrics_by_group(
-        self, outputs: Sequence[Array], y: Array, sample_weight: Array, group_ids: Array, num_groups: int
+        self,
+        outputs: Sequence[Array],
+        y: Array,
+        sample_weight: Array,
+        is_known: Array,
+        group_ids: Array,
+        num_groups: int,
     ) -> Array:
         """Sum each model's metric statistics per group of rows, giving an array (models, groups, statistics).
 
@@ -201,7 +220,7 @@ class MultiModelEvaluator:
             rows = order[ends[i] : ends[i + 1]]
             weights = sample_weight[rows]
             for model, metric_set in enumerate(self.metric_sets):
-                known = 0.0, float(weights.sum())
+                known = 0.0, float(weights[is_known[rows]].sum())
                 metric_set.update(acc[model, i], outputs[model][rows], y[rows], weights, known=known)
         return acc
 
@@ -223,10 +242,10 @@ def _evaluate_on_spark(evaluator: MultiModelEvaluator, tables: Sequence[DataFram
         evaluate = functools.partial(_evaluate_partition, shared, groups)
         task_results = coalesced.mapInArrow(evaluate, RESULT_SCHEMA).collect()
     totals = {i: evaluator.create_zero_metric_sums() for i in range(len(tables))}
-    for i, data, keys, unknown in task_results:
+    for i, data, keys, unknown, labels in task_results:
         sums = from_safetensors(zlib.decompress(data))
         slices = {(name, value): sums[str(j)] for j, (name, value) in enumerate(json.loads(keys))}
-        totals[i] = totals[i].plus(GroupedMetricSums(sums["buckets"], slices, unknown))
+        totals[i] = totals[i].plus(GroupedMetricSums(sums["buckets"], slices, unknown, frozenset(json.loads(labels))))
     return [*totals.values()]
 
 
@@ -246,7 +265,8 @@ def _evaluate_partition(
         sums = {"buckets": scores.buckets} | {str(j): array for j, array in enumerate(scores.slices.values())}
         data = zlib.compress(to_safetensors(sums), 1)  # histograms are mostly zeros
         keys = json.dumps(list(scores.slices))
-        yield pa.record_batch({"dataset": [i], "sums": [data], "slices": [keys], "unknown": [scores.unknown]})
+        unknown = {"unknown": [scores.unknown], "labels": [json.dumps(list(scores.unseen))]}
+        yield pa.record_batch({"dataset": [i], "sums": [data], "slices": [keys], **unknown})
 
 
 def _shuffle_columns(rows: pa.RecordBatch) -> pa.RecordBatch:

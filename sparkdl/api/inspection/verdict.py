@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from sparkdl._base.text import format_table, mark_macro
+from sparkdl._base.text import format_table
 from sparkdl.api.inspection.uncertainty import MIN_ROWS
 from sparkdl.storage.records import stringify_non_finite
 
@@ -149,7 +149,7 @@ class Verdict:
 
     def _format_metrics(self, prefix: str, metrics: Mapping[str, float], baseline: Mapping[str, float]) -> str:
         rivals = {name: f"{self.baseline_name} {_format_value(value)}" for name, value in baseline.items()}
-        own = {name: f"{prefix} {name} {_format_value(value)}{mark_macro(name)}" for name, value in metrics.items()}
+        own = {name: f"{prefix} {name} {_format_value(value)}" for name, value in metrics.items()}
         return format_table([[text, rivals.get(name, "")] for name, text in own.items()], align="<")
 
     def _to_json(self) -> dict[str, Any]:

@@ -93,7 +93,8 @@ class Segmentation(PositionClasses):
 
     def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         index = data.encode_stored_labels(y)
-        return index, ((index >= 0) | (y == data.spec.unlabelled)).all(axis=(1, 2))
+        is_known = (index >= 0) | (y == data.spec.unlabelled)
+        return np.where(is_known, index, len(data.classes)), is_known.all(axis=(1, 2))
 
     def draw_labels(self, stored: Array, data: DataInfo) -> Iterable[Array]:
         return choose_colors(len(data.classes))[data.encode_stored_labels(stored)]

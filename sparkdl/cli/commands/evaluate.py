@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import sparkdl
-from sparkdl._base.text import mark_macro
 from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read
 from sparkdl.cli._models import add_model_arguments, bind_to_files, open_model
@@ -128,7 +127,7 @@ def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, **
     for name, text in origin.items():
         print(name, text)
     for name, value in metrics.items():
-        print(f"{name} {value:.6g}{mark_macro(name)}" if isinstance(value, float) else f"{name} {json.dumps(value)}")
+        print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")
     for name in ("importance", "calibration"):
         if getattr(args, name):
             analysis = getattr(model, name)(data)

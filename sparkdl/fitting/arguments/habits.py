@@ -10,7 +10,6 @@ from sparkdl.fitting.arguments.full_tuning import MAX_FULL_LR, SAMPLED_STEPS
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec
-from sparkdl.train.metrics.metric_set import explain_macro_averages
 from sparkdl.train.update import learning_rate_at
 
 
@@ -24,7 +23,6 @@ def list_habit_warnings(request: FitRequest, fit_spec: FitSpec) -> Iterator[str]
             "which need at least ten times as much. Omit optimizer.lr"
         )
     yield from fit_spec.evaluation_metrics.list_warnings(fit_spec.info.spec.weight is not None)
-    yield from explain_macro_averages(request.settings.metrics, fit_spec.metrics.loss, fit_spec.info.classes)
 
 
 def _find_peak_adapter_rate(fit_spec: FitSpec) -> float:

@@ -50,6 +50,7 @@ from sparkdl.train import FitSpec, Metric
 from sparkdl.train.callbacks.base import Callback
 from sparkdl.train.config import Effort, Training
 from sparkdl.train.local_steps import choose_policy
+from sparkdl.train.metrics import F1, Precision, Recall
 from sparkdl.train.metrics.function import bind_functions, list_metrics
 
 if TYPE_CHECKING:
@@ -172,6 +173,10 @@ class FitSettings:
         decisions = [of_recipe, Decision(plain.SOURCE, chosen._asdict()), *recipe.explain_network(info, origin)]
         assert chosen.loss is not None
         requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss).choose_metrics_for_data(info)
+        if not origin.scores_positive_class:
+            requested = [
+                replace(m, average="all_classes") if m in (F1(), Precision(), Recall()) else m for m in requested
+            ]
         metrics = bind_functions(recipe.choose_metrics(info, requested, chosen.loss), info.classes)
         model, metric_set, info = build_model(recipe.build_network(info, origin), chosen.loss, metrics, info)
         if grows_batches and self._takes_network_rules(recipe, info.spec, origin.is_warm_start):

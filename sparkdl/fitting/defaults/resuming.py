@@ -43,9 +43,7 @@ def build_record(given: Mapping[str, Any], values: Mapping[str, Any]) -> dict[st
     return {"format_version": FORMAT_VERSION, "given": given, "values": values}
 
 
-def find_stored_values(
-    record: Mapping[str, Any] | None, given: Mapping[str, Any] | None, started_epochs: int = 0
-) -> dict[str, Any] | None:
+def find_stored_values(record: Mapping[str, Any] | None, given: Mapping[str, Any] | None) -> dict[str, Any] | None:
     """Return the checkpoint's values that still apply, or None if the user's settings differ or it has no record.
 
     The user may change the epochs and the callbacks. The rules then derive the dependent values again.
@@ -57,10 +55,7 @@ def find_stored_values(
         return dict(record["values"])
     if describe_hyperparameter_changes(before["settings"], given["settings"]):
         return None
-    # A program that extends the plain default length cannot know that the rules have chosen a longer one.
-    is_chosen = before["epochs"] != record["values"].get("training.epochs")
-    is_exceeded = is_chosen and Training.epochs <= given["epochs"] < started_epochs
-    outdated = [] if before["epochs"] == given["epochs"] or is_exceeded else list(BY_EPOCHS)
+    outdated = [] if before["epochs"] == given["epochs"] else list(BY_EPOCHS)
     if before["callbacks"] != given["callbacks"]:
         outdated.append("callbacks")
     return {name: value for name, value in record["values"].items() if name not in outdated}

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from sparkdl._base.sources import CHECKPOINT, Decision
 from sparkdl.data import DataInfo
+from sparkdl.errors import ConfigError
 from sparkdl.fitting.arguments.request import FitRequest
 from sparkdl.fitting.defaults import constraints as limits
 from sparkdl.fitting.defaults.constraints import Constraints
@@ -66,12 +67,12 @@ def choose_hyperparameters(
         choice = _apply_recipe(recipe, request, info, start, constraints._replace(allows_muon=False))
         departures.append(Departure(logging.WARNING, f"{name} trains with Adam and small batches: {reason}."))
     wants_best = request.settings.training.effort == "best" and request.separates_networks and start.weights is None
-    if wants_best and not choice.finisher.selects:
-        message = (
-            f'effort "best" has no effect, because it needs validation rows, at most {MANY_ROWS:,} training rows '
-            "and 33 million input values, and a small network without n-grams or encoders."
+    if wants_best and not choice.finisher.selects and start.checkpoint is None:
+        raise ConfigError(
+            f'effort "best" needs validation rows, at most {MANY_ROWS:,} training rows and 33 million input values, '
+            f"and a small network without n-grams or encoders; got {info.train_rows:,} training and "
+            f'{info.valid_rows:,} validation rows. Set effort="default".'
         )
-        departures.append(Departure(logging.WARNING, message))
     values = RuleValues(choice.fit_spec, choice.callbacks, constraints.given, recipe.chooses_network)
     if (stored := start.get_stored_values(info)) is not None:
         values = values.restore_values(stored)

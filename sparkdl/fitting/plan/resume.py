@@ -169,7 +169,8 @@ class StartingPoint:
         """What a recipe needs to know of the stored model."""
         networks = None if self.checkpoint is None else int(self.checkpoint.get_run_metadata("bags") or 1)
         scaling = Preprocess.from_json(self.weights.scaling) if self.weights and self.weights.scaling else None
-        return Origin(self.saved_network_config, self.weights is not None, self.known, networks, scaling)
+        origin = Origin(self.saved_network_config, self.weights is not None, self.known, networks, scaling)
+        return origin._replace(scores_positive_class=self.options.scores_positive_class)
 
     def get_stored_values(self, info: DataInfo) -> Mapping[str, Any] | None:
         """Return the checkpoint's resolved values, unless the settings or the rows have changed."""
@@ -465,7 +466,7 @@ def find_starting_point(
     data = checkpoint.dataset_metadata if checkpoint else saved.data if saved else None
     known = None if source is None or not data else parse_data_info(data, source.path)
     stored = None if checkpoint is None else checkpoint.get_run_metadata("settings")
-    values = None if checkpoint is None else _find_resumed_values(checkpoint, given)
+    values = None if checkpoint is None else find_stored_values(checkpoint.get_run_metadata("resolved"), given)
     # Today's defaults in `settings` may differ from the checkpoint's.
     if checkpoint and values is not None and stored and checkpoint.get_run_metadata("resolved")["given"]:
         own = {key: value for key, value in settings.items() if key.startswith(("strategy.", "model."))}
@@ -493,26 +494,6 @@ def find_starting_point(
                 checkpoint.path,
             )
     return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
-
-
-def _find_resumed_values(checkpoint: Checkpoint, given: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """Return the default values that the checkpointed fit had chosen, or None if there are none to reuse.
-
-    Warn if the stored number of epochs is kept although the user now asks for fewer.
-    """
-    started = _count_started_epochs(checkpoint)
-    values = find_stored_values(checkpoint.get_run_metadata("resolved"), given, started)
-    if values is not None and given is not None and 0 < given["epochs"] < values.get("training.epochs", 0):
-        log.warning(
-            "training.epochs is %d, but %s is already in epoch %d of the %d that its fit chose by default, so that fit "
-            "keeps its length. To choose the length, set more than %d epochs",
-            given["epochs"],
-            checkpoint.path,
-            started,
-            values["training.epochs"],
-            started,
-        )
-    return values
 
 
 def _extract_weights(model: TrainedModel) -> SavedWeights:

@@ -41,6 +41,7 @@ class Origin(NamedTuple):
         data: The description of its training data.
         resumed_networks: The number of networks of the fit that wrote the checkpoint, or None without a checkpoint.
         scaling: The default scaling that a standalone file of weights was trained with.
+        scores_positive_class: The run option of that name.
     """
 
     network_config: Settings | None = None
@@ -48,6 +49,7 @@ class Origin(NamedTuple):
     data: DataInfo | None = None
     resumed_networks: int | None = None
     scaling: Preprocess | None = None
+    scores_positive_class: bool = True
 
 
 class Choice(NamedTuple):

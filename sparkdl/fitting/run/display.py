@@ -12,7 +12,6 @@ from typing import Any
 from typing_extensions import Self
 
 from sparkdl._base.counting import DISPLAY, use_value
-from sparkdl._base.text import mark_macro
 from sparkdl.api.model import TrainedModel
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.cell import CellDisplay, can_update_cell, show_temporarily
@@ -116,7 +115,7 @@ class FitProgressDisplay:
             log.warning("the model is trained, but could not be tested: %s", error)
             return
         scalars = {name: value for name, value in metrics.items() if isinstance(value, float)}
-        text = "\n".join(f"test {name} {value:.4f}{mark_macro(name)}" for name, value in scalars.items())
+        text = "\n".join(f"test {name} {value:.4f}" for name, value in scalars.items())
         log.info("%s", text)
         self._progress.write_notice(text)
         if self._cell is not None:

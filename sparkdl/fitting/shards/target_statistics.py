@@ -134,7 +134,10 @@ def _needs_statistics(info: DataInfo, encoder: TableEncoder, start: StartingPoin
     # A single unfilled input is the mark of later rows.
     if not start.is_from_scratch and count_unfilled_inputs(info, start) <= 1:
         if spec.target_statistics and not (start.known and start.known.spec.target_statistics):
-            log.warning("data.target_statistics has no effect, since fine-tuning adds no inputs. Train from scratch")
+            raise ConfigError(
+                "Fine-tuning cannot add target statistics to a model that has none. Set data.target_statistics = "
+                "false, or train from scratch: without weights, or in retraining with --from-scratch."
+            )
         return False
     if not _has_one_label(info) or any(column.is_variable_length for column in encoder.columns):
         if spec.target_statistics and encoder.value_counts:

@@ -233,10 +233,9 @@ class _ScoredRows:
             if (targets := self._targets) is not None:
                 index = np.minimum(np.searchsorted(targets.positions, positions), len(targets.positions) - 1)
                 has_label = targets.positions[index] == positions
-                is_known = has_label & targets.is_known[index]
-                counts[-1] = (has_label & ~is_known).sum()
-                known = Targets(*(values[index[is_known]] for values in targets))
-                sums |= self._scorer.add_up_realized(predictions[is_known], known, self._rng) if len(known.y) else {}
+                own = Targets(*(values[index[has_label]] for values in targets))
+                counts[-1] = (~own.is_known).sum()
+                sums |= self._scorer.add_up_realized(predictions[has_label], own, self._rng) if len(own.y) else {}
                 weights[has_label] = targets.w[index[has_label]]
             if self._scorer.can_estimate:
                 sums["expected"] = self._scorer.add_up_expected(predictions, weights, self._rng)

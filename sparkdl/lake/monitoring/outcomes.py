@@ -74,8 +74,9 @@ class OutcomeScorer:
             chances = predictions[own] if self.mask_values is None else predictions[own, ..., None] == self.mask_values
             self.metrics.update_from_predictions(sums["folds"][fold], chances, targets.y[own], targets.w[own])
         if self.can_estimate:
-            calibrated = (self._calibrate(predictions, t) for t in LOG_TEMPERATURES)
-            sums["losses"] = np.array([targets.w @ self._compute_log_losses(p, targets.y) for p in calibrated])
+            y, w = targets.y[targets.is_known], targets.w[targets.is_known]
+            calibrated = (self._calibrate(predictions[targets.is_known], t) for t in LOG_TEMPERATURES)
+            sums["losses"] = np.array([w @ self._compute_log_losses(p, y) for p in calibrated])
         return sums
 
     def add_up_expected(self, predictions: Array, w: Array, rng: np.random.Generator) -> Array:

@@ -123,9 +123,10 @@ def create_label_scorer(model: TrainedModel, config: Config) -> OutcomeScorer | 
     shape = model.model.out_shape
     labels = LabelReader.from_training_data(task, model.data)
     if (stored := task.describe_stored_classes(model.data)) is not None:
-        return OutcomeScorer(MetricSet(loss, (stored.metric,), shape), labels, stored.shape, mask_values=stored.values)
+        metrics = MetricSet(loss, (stored.metric,), shape).allow_unseen(model.data.classes)
+        return OutcomeScorer(metrics, labels, stored.shape, mask_values=stored.values)
     weights = getattr(unwrap_loss(loss), "class_weights", None)
-    metrics = MetricSet(loss, (choose_metric(model, config.evaluation),), shape)
+    metrics = MetricSet(loss, (choose_metric(model, config.evaluation),), shape).allow_unseen(model.data.classes)
     floored = None if weights is None else np.maximum(weights, MIN_CLASS_WEIGHT)
     has_tags = task.is_classification and not Scorer(model.model, model.params, model.data).classes
     return OutcomeScorer(metrics, labels, loss.infer_prediction_shape(shape) or (1,), floored, has_tags=has_tags)

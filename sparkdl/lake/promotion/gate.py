@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._base.text import mark_macro
 from sparkdl._base.typing import Array
 from sparkdl.api.inspection.paired_sums import GroupedMetricSums
 from sparkdl.api.inspection.uncertainty import INTERVAL, MIN_ROWS, MetricFunction, draw_differences
@@ -29,7 +28,7 @@ from sparkdl.lake.promotion.scores import MetricComparison, compute_metric_sums_
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
-from sparkdl.train.metrics.metric_set import explain_macro_averages
+from sparkdl.train.metrics.classification import resolve_average
 
 MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
 MAX_LISTED = 3  # slices listed in a message
@@ -51,7 +50,7 @@ class PromotionVerdict:
         certainty: Probability that the candidate is worse by no more than the allowed margin.
         older: Metric values on held-out rows of older partitions.
         slices: Metric values for each group of rows that share a column value, keyed as "column = value".
-        unknown: Number of rows skipped because neither version knows their label.
+        unknown: Number of rows whose label neither version knows. They count as errors, except in the log loss.
         reasons: Why the candidate must not be promoted. Empty if it passes.
         contrast: For anomaly detectors, the AUC of separating the holdout rows from copies with shuffled columns. It is
             set only if the versions clearly differ in that AUC, and then decides instead of `score`.
@@ -84,7 +83,7 @@ class PromotionVerdict:
             return f"The {self.metric} is unknown"
         baseline = "" if self.baseline is None else f"; baseline {format_number(self.baseline)}"
         within = " within one partition" if len(self.partitions) == 1 else ""
-        score = f"{self.metric} {format_number(new)}{mark_macro(self.metric)}"
+        score = f"{self.metric} {format_number(new)}"
         if old is None or self.interval is None or self.gain is None:
             return f"{score} on {rows:,} {self.unit}{baseline}"
         low, high = self.interval
@@ -280,9 +279,10 @@ def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
     return has_same_view and challenger.data.spec.tags == champion.data.spec.tags
 
 
-def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:
-    """Return the metric by which versions of a model are compared."""
-    return model.bound_task.adapt_metric(config.metric or model.bound_task.primary_metric)
+def choose_metric(model: TrainedModel, config: PromotionRulesConfig, others: Sequence[TrainedModel] = ()) -> Metric:
+    """Return the metric by which a model is compared with `others`. Its name, which is stored, shows any average."""
+    metric = model.bound_task.adapt_metric(config.metric or model.bound_task.primary_metric)
+    return resolve_average(metric, len({label for each in (model, *others) for label in each.classes}))
 
 
 def compare_models(
@@ -295,14 +295,13 @@ def compare_models(
 ) -> Evidence:
     """Measure both models and the baseline. See `evaluate_candidate` for the arguments."""
     models = [challenger] if champion is None else [challenger, champion]
-    metric = choose_metric(challenger, config)
+    metric = choose_metric(challenger, config, models)
     task = challenger.bound_task
     groups = config.slices if champion is None else (*config.slices, PARTITION)
     tables = [holdout] if older is None else [holdout, older]
     sums, compute_metric = sum_scores(models, metric, history, tables, describe_baseline(challenger), groups)
     evidence = collect_evidence(metric.name, sums, compute_metric, len(models), config.margin)
-    notes = (f"{note}." for note in explain_macro_averages([config.metric], challenger.model.loss, challenger.classes))
-    verdict = replace(evidence.verdict, unit=task.evaluation_unit, warnings=(*evidence.verdict.warnings, *notes))
+    verdict = replace(evidence.verdict, unit=task.evaluation_unit)
     if champion is not None:
         verdict = replace(verdict, contrast=task.measure_contrast(metric, partial(_compare_detectors, models, holdout)))
     return evidence._replace(verdict=verdict)
@@ -338,7 +337,7 @@ def collect_evidence(
 
     totals = scores.buckets.sum(axis=1)
     score = compare(totals)
-    if score is None and (rows := int(totals[0, 2])):
+    if score is None and (rows := int(totals[0, 2])) > scores.unknown:
         raise NoEvidenceError(
             f"{metric} is undefined because all {rows:,} holdout rows have the same label. Check the latest "
             "partitions, or increase evaluation.holdout."

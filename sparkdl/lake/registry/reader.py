@@ -23,7 +23,7 @@ from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, Promotion,
 from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
-from sparkdl.storage.upgrade import check_format_version
+from sparkdl.storage.upgrade import check_format_version, upgrade_evaluation
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +210,9 @@ class RegistryReader:
     def _read_version(self, name: str) -> Version | None:
         folder = self._join_to_root("versions", name)
         try:
-            return Version(name, folder, self._read_checksummed_json(posixpath.join(folder, VERSION)))
+            return Version(
+                name, folder, upgrade_evaluation(self._read_checksummed_json(posixpath.join(folder, VERSION)))
+            )
         except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
             return None
         except DAMAGED as e:

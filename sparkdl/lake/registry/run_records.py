@@ -19,7 +19,7 @@ from sparkdl.lake.partitions.window import NO_NEW_DATA
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json, stringify_non_finite
-from sparkdl.storage.upgrade import check_format_version
+from sparkdl.storage.upgrade import check_format_version, upgrade_evaluation
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ def _list_record_files(registry: RegistryReader) -> list[str]:
 def _validate_record(record: RunRecord, name: str) -> RunRecord:
     """Check the format version of a retraining run's stored summary, and mask credentials in its error message."""
     check_format_version(record, FORMAT_VERSION, f"The run record {name}")
-    return record | {"reason": redact_text(str(record.get("reason", "")))}
+    return upgrade_evaluation(record) | {"reason": redact_text(str(record.get("reason", "")))}
 
 
 def _read_records(registry: RegistryReader, names: list[str]) -> dict[str, RunRecord]:

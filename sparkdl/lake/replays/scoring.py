@@ -86,7 +86,7 @@ def _score_partition(
     needed = models[0].bound_task.select_scoring_partitions(earlier, step.partition)
     window = TrainingWindow(tuple(needed), own, (), own, (), PartitionChanges())
     rows = lake.read_training_window(listing, window, info=models[0].data)
-    metric = choose_metric(models[0], rules)
+    metric = choose_metric(models[0], rules, models)
     (scores,), compute_metric = sum_scores(models, metric, rows.train, [rows.holdout], baseline)
     totals = scores.buckets.sum(axis=1)
     retrained, never_retrained, constant, *_ = (*(compute_metric(i, sums) for i, sums in enumerate(totals)), None)

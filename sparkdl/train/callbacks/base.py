@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.outputs import require_replaceable_file, write_file
 from sparkdl.train.callbacks.monitor import BestEpochTracker, MonitoredMetric, MonitorMode
@@ -357,6 +357,7 @@ class HistoryFile(Callback):
 
     Raises:
         ConfigError: If sparkdl did not write the existing file, and `overwrite` is false.
+        TrainingError: During the fit, if the first or the last write fails.
     """
 
     path: str | os.PathLike[str]
@@ -365,11 +366,18 @@ class HistoryFile(Callback):
 
     def __post_init__(self) -> None:
         self._written = b""
+        self._is_outdated = False
         path = os.fspath(self.path)
         require_replaceable_file(self.files, path, is_history_file, overwrite=self.overwrite, option="overwrite=True")
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        # A failed write is logged and does not stop training.
+        self._write(run, is_required=not self._written)
+
+    def end(self, run: TrainState) -> None:
+        if self._is_outdated:
+            self._write(run, is_required=True)
+
+    def _write(self, run: TrainState, is_required: bool) -> None:
         history = run.history
         path = os.fspath(self.path)
         if path.endswith(".csv"):
@@ -380,7 +388,10 @@ class HistoryFile(Callback):
             write_file(self.files, path, text.encode(), self._is_own, overwrite=self.overwrite, option="overwrite=True")
             self._written = text.encode()
         except (OSError, ConfigError) as e:
-            log.warning("the history could not be written; training continues: %s", e)
+            if is_required:
+                raise TrainingError(f"The history could not be written to {path} ({e}). Choose another path.") from e
+            log.info("the history could not be written, which the next epoch tries again: %s", e)
+        self._is_outdated = self._written != text.encode()
 
     def _is_own(self, content: bytes) -> bool:
         return content == self._written or is_history_file(content)

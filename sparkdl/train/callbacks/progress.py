@@ -14,7 +14,6 @@ from typing import Any, TextIO
 from typing_extensions import Self
 
 from sparkdl._base.counting import call_periodically
-from sparkdl._base.text import mark_macro
 from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.state import TrainState
 
@@ -272,7 +271,7 @@ def format_epoch_line(
     epoch = str(logs["epoch"])
     parts = [f"epoch {epoch.rjust(len(str(epochs)))}/{epochs}" if epochs else f"epoch {epoch}"]
     parts += [
-        f"{labels.get(name, name)} {format_metric(name, value)}{mark_macro(name)}"
+        f"{labels.get(name, name)} {format_metric(name, value)}"
         for name, value in logs.items()
         if name not in NOT_SHOWN and not name.endswith("_s") and isinstance(value, int | float)
     ]

@@ -35,7 +35,7 @@ from sparkdl.storage.location import MODEL_FILES
 from sparkdl.storage.outputs import find_complete_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
-from sparkdl.storage.upgrade import check_format_version, upgrade
+from sparkdl.storage.upgrade import check_format_version, upgrade, upgrade_metrics
 from sparkdl.train.checkpoint.warm_start import (
     ENCODERS,
     FORMAT_VERSION,
@@ -246,8 +246,12 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
         model = replace(model, constants=FrozenParameters(matrices))
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     copy_tensors_into(params, path, tensors, model.layout)
-    metrics = tuple(decode_metric(m) for m in record["metrics"])
     epochs = History.from_json(history.decode())
+    shape = loss.infer_prediction_shape(model.out_shape) if record["metrics"] else ()
+    classes = max(2, *shape[-1:], 1) if loss.target == "classes" or shape == (1,) else 0
+    record, records = upgrade_metrics(record, list(epochs), classes)
+    metrics = tuple(decode_metric(m) for m in record["metrics"])
+    epochs = History(records)
     encoders = read_pretrained_encoders(files, path, record)
     state = ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
     saved_epoch = None if record.get("saved_epoch") is None else int(record["saved_epoch"])

@@ -19,7 +19,7 @@ import numpy as np
 import sparkdl
 from sparkdl._base.typing import Array
 from sparkdl.compiled.dispatch import describe_kernel_backend
-from sparkdl.errors import ConfigError, ModelFormatError
+from sparkdl.errors import ConfigError, ModelFormatError, TrainingError
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
@@ -43,12 +43,15 @@ from sparkdl.train.weight_average import without_average
 
 log = logging.getLogger(__name__)
 
+MAX_FAILED_WRITES = 3  # in a row
+
 
 @dataclass
 class CheckpointManager:
     """Writes, prunes and restores the checkpoints of one fit.
 
-    A checkpoint is always written when the fit ends. A failed write is logged and does not stop training.
+    A checkpoint is always written when the fit ends. Training outlasts a short outage of the storage, but ends with a
+    `TrainingError` if the first write, the final one or three in a row fail, or if another job takes the folder.
 
     Args:
         files: File system to write to.
@@ -77,6 +80,7 @@ class CheckpointManager:
     about: Mapping[str, Any] = field(default_factory=dict)
     lock: Lock | None = None
     _last_saved: tuple[int, int] | None = field(default=None, init=False, repr=False)
+    _failed_writes: int = field(default=0, init=False, repr=False)
     _last_full: LastFullCheckpoint | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -119,26 +123,40 @@ class CheckpointManager:
             run: The training state to save.
         """
         if self._last_saved != (run.epoch, run.step):
-            self.save(run)
+            self.save(run, is_final=True)
 
-    def save(self, run: TrainState) -> None:
+    def save(self, run: TrainState, *, is_final: bool = False) -> None:
         """Write a checkpoint of `run`, then delete expired checkpoints and any with a later step number.
 
         Args:
             run: The training state to save.
+            is_final: Whether no later checkpoint can make up for a failed write.
+
+        Raises:
+            TrainingError: If another job holds the folder, or this is the first, the final or the third failed write.
         """
         name = f"step-{run.step:08d}"
         path = self._retention.path(name)
         if self.lock is not None and self.lock.lost:
-            log.warning("checkpoint %s is not written: another job has taken the folder over", path)
-            return
+            raise TrainingError(f"Another job has taken {self.folder} over. Give each job its own checkpoint folder.")
         try:
             self._write_full_or_incremental(name, run)
-            self._last_saved = run.epoch, run.step
-            log.info("checkpoint written: %s", path)
+        except OSError as e:
+            self._failed_writes += 1
+            if is_final or self._last_saved is None or self._failed_writes >= MAX_FAILED_WRITES:
+                raise TrainingError(
+                    f"The checkpoint {path} could not be written ({e}). Repair the storage and run the job again, or "
+                    "choose another checkpoint folder."
+                ) from e
+            log.warning("checkpoint %s could not be written; training continues without it: %s", path, e)
+            return
+        self._last_saved = run.epoch, run.step
+        self._failed_writes = 0
+        log.info("checkpoint written: %s", path)
+        try:
             self._retention.delete_expired(name)
         except OSError as e:
-            log.warning("checkpoint %s could not be written; training continues without it: %s", path, e)
+            log.info("older checkpoints could not be deleted, which the next one tries again: %s", e)
 
     def _write_full_or_incremental(self, name: str, run: TrainState) -> None:
         """Write an incremental checkpoint if that is possible and cheaper, otherwise a full one."""

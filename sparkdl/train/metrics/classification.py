@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import sys
 from abc import abstractmethod
-from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Literal, get_args
 
 import numpy as np
 
@@ -15,7 +15,8 @@ from sparkdl._base.typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.train.metrics.base import Metric, divide_or_zero
 
-AverageKind = Literal["macro", "micro", "binary"]
+# "all_classes" is the macro average under the plain name, such as "f1", which stored fits may have monitored.
+AverageKind = Literal["auto", "macro", "micro", "binary", "all_classes"]
 
 
 class TrueClassRankMetric(Metric):
@@ -68,14 +69,15 @@ class LogLoss(_RowAveragedClassMetric):
     """Weighted mean of -log p, where p is the predicted probability of the true class.
 
     Unlike the training loss, it excludes label smoothing and scores an ensemble's mean prediction. Probabilities are
-    clipped below at the float64 machine epsilon.
+    clipped below at the float64 machine epsilon. The target of a single output may be a probability, such as a rate.
     """
 
     name = "log_loss"
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        p = np.where(y == 1, pred[:, 0], 1 - pred[:, 0]) if pred.shape[1] == 1 else pred[np.arange(len(y)), y]
-        acc[0] -= w @ np.log(np.maximum(p, sys.float_info.epsilon, dtype=np.float64))
+        p = np.stack([1 - pred[:, 0], pred[:, 0]]) if pred.shape[1] == 1 else pred[np.arange(len(y)), y]
+        logs = np.log(np.maximum(p, sys.float_info.epsilon, dtype=np.float64))
+        acc[0] -= w @ ((1 - y) * logs[0] + y * logs[1] if pred.shape[1] == 1 else logs)
         acc[1] += np.add.reduce(w)
 
 
@@ -108,10 +110,10 @@ class TopKAccuracy(_RowAveragedClassMetric, TrueClassRankMetric):
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         if pred.shape[1] == 1:
             pred = np.hstack([1 - pred, pred])
-        p_true = pred[np.arange(len(y)), y][:, None]
+        p_true = pred[np.arange(len(y)), np.minimum(y, pred.shape[1] - 1)][:, None]
         outranks = ~(pred <= p_true)  # also where either is NaN, so that a NaN is never a hit
         outranks |= (pred == p_true) & (np.arange(pred.shape[1]) < y[:, None])
-        self.update_from_ranks(acc, outranks.sum(axis=1), w)
+        self.update_from_ranks(acc, np.where(y < pred.shape[1], outranks.sum(axis=1), self.k), w)
 
     def update_from_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         acc += w @ (ranks < self.k), w.sum()
@@ -139,7 +141,7 @@ class RecallAtK(_RowAveragedClassMetric, TrueClassRankMetric):
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         if y.ndim == 1:
-            TopKAccuracy(self.k).update(acc, z, pred, (y > 0.5 if pred.shape[1] == 1 else y).astype(np.int64), w)
+            TopKAccuracy(self.k).update(acc, z, pred, np.rint(y).astype(np.int64), w)
             return
         relevant = y > 0.5
         top = np.argsort(-pred, axis=1, kind="stable")[:, : self.k]
@@ -171,23 +173,23 @@ class ConfusionMatrix(Metric):
 
 
 @dataclass(frozen=True)
-class _PerClassMetric(Metric):
+class PerClassMetric(Metric):
     """Base class of precision, recall and F1, which count true, predicted and actual positives per class."""
 
     target = "classes"
 
-    average: AverageKind = "macro"
+    average: AverageKind = "auto"
 
     def __post_init__(self) -> None:
-        if self.average not in ("macro", "micro", "binary"):
+        if self.average not in get_args(AverageKind):
             raise InvalidValueError(
-                f'{type(self).__name__} needs average="macro", "micro" or "binary"; got {self.average!r}.'
+                f'{type(self).__name__} needs average="auto", "macro", "micro" or "binary"; got {self.average!r}.'
             )
 
     @property
     def name(self) -> str:
         kind = type(self).__name__.lower()
-        return kind if self.average == "macro" else f"{kind}_{self.average}"
+        return kind if self.average in ("auto", "all_classes") else f"{kind}_{self.average}"
 
     def accumulator_size(self, out_shape: Shape) -> int:
         classes = _count_classes(self, out_shape)
@@ -205,9 +207,17 @@ class _PerClassMetric(Metric):
         acc[classes : 2 * classes] += np.bincount(decision, w, classes)
         acc[2 * classes :] += np.bincount(y, w, classes)
 
+    def add_tags(self, acc: Array, pred: Array, y: Array, w: Array) -> None:
+        """Add the probabilities (N, K) of independent tags and their targets, in place. Each tag counts as a class.
+
+        :meta private:
+        """
+        predicted, actual = pred > 0.5, y > 0.5
+        acc += np.concatenate([w @ (predicted & actual), w @ predicted, w @ actual])
+
     def result(self, acc: Array) -> float:
         hits, predicted, actual = acc.reshape(3, -1)
-        if self.average == "binary":
+        if self.average == "binary" or (self.average == "auto" and len(hits) == 2):
             return self.score(hits[1], predicted[1], actual[1])
         if self.average == "micro":
             return self.score(hits.sum(), predicted.sum(), actual.sum())
@@ -224,12 +234,13 @@ class _PerClassMetric(Metric):
 
 
 @dataclass(frozen=True)
-class Precision(_PerClassMetric):
+class Precision(PerClassMetric):
     """Precision: the fraction of predicted positives that are true positives.
 
     Args:
-        average: "macro" averages over the classes that occur as a target or prediction, "micro" pools the counts of all
-            classes, and "binary" scores class 1 of two.
+        average: "macro" averages over the tags, or the classes that occur as a target or prediction. "micro" pools
+            their counts, and "binary" scores the second of two classes. "auto" is "binary" for two classes, "macro"
+            for more, and "micro" for tags.
     """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
@@ -237,11 +248,11 @@ class Precision(_PerClassMetric):
 
 
 @dataclass(frozen=True)
-class Recall(_PerClassMetric):
+class Recall(PerClassMetric):
     """Recall: the fraction of actual positives that are predicted as positive.
 
     Args:
-        average: "macro", "micro" or "binary", as for `Precision`.
+        average: "auto", "macro", "micro" or "binary", as for `Precision`.
     """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
@@ -249,13 +260,15 @@ class Recall(_PerClassMetric):
 
 
 @dataclass(frozen=True)
-class MeanIoU(_PerClassMetric):
+class MeanIoU(PerClassMetric):
     """Intersection over union, TP / (TP + FP + FN), from the counts of all pixels or rows.
 
     Args:
         average: "macro" averages over the classes that occur or are predicted, "micro" pools their counts, and "binary"
             scores the second of two classes.
     """
+
+    average: AverageKind = "macro"
 
     @property
     def name(self) -> str:
@@ -266,11 +279,11 @@ class MeanIoU(_PerClassMetric):
 
 
 @dataclass(frozen=True)
-class F1(_PerClassMetric):
+class F1(PerClassMetric):
     """F1 score: the harmonic mean of precision and recall.
 
     Args:
-        average: "macro", "micro" or "binary", as for `Precision`.
+        average: "auto", "macro", "micro" or "binary", as for `Precision`.
     """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
@@ -316,7 +329,7 @@ class AUC(Metric):
             log_odds = np.clip(np.log(p) - np.log(q), -self.LIMIT, self.LIMIT)
         log_odds[np.isnan(log_odds)] = -self.LIMIT
         bin_index = np.minimum((log_odds + self.LIMIT) * (self.bins / (2 * self.LIMIT)), self.bins - 1)
-        acc += np.bincount(y * self.bins + bin_index.astype(np.int64), w, len(acc))
+        acc += np.bincount((y == 1) * self.bins + bin_index.astype(np.int64), w, len(acc))
 
     def result(self, acc: Array) -> float:
         negative, positive = acc.reshape(2, -1)
@@ -341,6 +354,13 @@ class AUC(Metric):
         """
         negative, positive = acc.reshape(2, -1)
         return divide_or_zero(negative @ positive / 2, negative.sum() * positive.sum())
+
+
+def resolve_average(metric: Metric, classes: int) -> Metric:
+    """Replace a metric's average "auto" with the one that it stands for, given the model's number of classes."""
+    if isinstance(metric, PerClassMetric) and metric.average == "auto":
+        return replace(metric, average="macro" if classes > 2 else "binary")
+    return metric
 
 
 def _count_classes(metric: Metric, out_shape: Shape) -> int:

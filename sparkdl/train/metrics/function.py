@@ -17,15 +17,18 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._base.text import MACRO_AVERAGES
+from sparkdl._base.text import AVERAGED_METRICS
 from sparkdl._base.typing import Array, Label, Shape
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.train.history import NOT_PLOTTED
 from sparkdl.train.metrics.base import Metric
 
 MAX_VALUES = 6_000_000  # of one function's accumulator
-RESERVED_NAMES = {"loss", "seconds", *NOT_PLOTTED, *MACRO_AVERAGES}
+RESERVED_NAMES = {"loss", "seconds", *NOT_PLOTTED, *AVERAGED_METRICS}
 NEEDS_PROBABILITIES = re.compile("roc_auc|log_loss|average_precision|brier|_curve|argmax")  # among the called names
+PREDICTED_NAME = re.compile("pred|hat$")  # of a parameter, like the next two
+OUTPUT_NAME = re.compile("output|logit|prob|score|^input")
+TRUE_NAME = re.compile("true|target|label|actual|gold|^y$")
 
 
 @dataclass(frozen=True)
@@ -40,6 +43,7 @@ class FunctionMetric(Metric):
         shape: The shape of one prediction.
         quantiles: The number of predicted quantiles, which share one true value.
         rows: The number of rows, pixels or steps to reserve.
+        unseen: The labels that follow `classes` in the targets, but are never predicted.
     """
 
     target = "values"
@@ -51,6 +55,7 @@ class FunctionMetric(Metric):
     shape: Shape = ()
     quantiles: int = 0
     rows: int = 0
+    unseen: tuple[Label, ...] = ()
 
     @property
     def name(self) -> str:
@@ -69,9 +74,25 @@ class FunctionMetric(Metric):
             return {}
 
     @property
+    def _takes_predictions_first(self) -> bool:
+        """Whether the names of the parameters show PyTorch's order, as in `f(pred, target)`."""
+        first, second, *_ = (*map(str.lower, self._parameters), "", "")
+        is_output = OUTPUT_NAME.search(first) and not TRUE_NAME.search(first) and TRUE_NAME.search(second)
+        return bool(PREDICTED_NAME.search(first) or is_output) and not PREDICTED_NAME.search(second)
+
+    @property
+    def _prediction_parameter(self) -> str:
+        return (*self._parameters, "", "")[0 if self._takes_predictions_first else 1]
+
+    @property
+    def takes_classes(self) -> bool:
+        """Whether the function compares the true class with the predicted one."""
+        return self.kind == "classes" and not self._takes_probabilities
+
+    @property
     def _takes_probabilities(self) -> bool:
         is_log_loss = self.is_from_sklearn and "log_loss" in _unwrap(self.function).__name__  # older ones take y_pred
-        return is_log_loss or bool(re.search("prob|score", "".join([*self._parameters][1:2])))
+        return is_log_loss or bool(re.search("prob|score", self._prediction_parameter))
 
     @property
     def _widths(self) -> tuple[int, int]:
@@ -103,13 +124,24 @@ class FunctionMetric(Metric):
         rows = rows[rows[:, 0] > 0]
         if not len(rows) or not np.isfinite(rows).all():
             return math.nan
+        try:
+            return self._call(rows)
+        except ConfigError:
+            is_unseen = rows[:, 1] >= len(self.classes)
+            if not (self.unseen and is_unseen.any()):
+                raise
+        rows[is_unseen, 1] = 0  # a function for two classes, such as f1_score, takes any other label as negative
+        return self._call(rows)
+
+    def _call(self, rows: Array) -> float | list[Any]:
+        """Call the function with the kept weights, targets and predictions (N, width)."""
         w = rows[:, 0]
         y, pred, options = self._build_arguments(*np.split(rows[:, 1:], self._widths[:1], axis=1))
         weights = self._parameters.get("sample_weight")
         if weights is not None and (weights.default is weights.empty or (w != 1).any()):
             options["sample_weight"] = w
         try:
-            result = self.function(y, pred, **options)
+            result = self.function(*((pred, y) if self._takes_predictions_first else (y, pred)), **options)
         except Exception as e:
             raise ConfigError(
                 f"The metric {self.name} failed on y_true {y.shape} of {y.dtype} and y_pred {pred.shape} of "
@@ -132,7 +164,7 @@ class FunctionMetric(Metric):
                 pred = pred if self._takes_probabilities else (pred > 0.5).astype(np.int64)
             return y, pred, {}
         classes = np.array(self.classes or range(max(2, *self.shape)))
-        y = classes[y[:, 0].astype(np.int64)]
+        y = np.array([*classes.tolist(), *self.unseen])[y[:, 0].astype(np.int64)]
         if not self._takes_probabilities:
             return y, classes[pred[:, 0].astype(np.int64)], {}
         labels = sorted(classes.tolist())
@@ -142,16 +174,24 @@ class FunctionMetric(Metric):
             pred = pred[:, 0 if defaults.get("pos_label") == labels[0] else 1]
         return y, pred, {"labels": labels} if defaults.get("labels", ()) is None else {}
 
-    def list_warnings(self, predicts_classes: bool, is_weighted: bool) -> Iterator[str]:
-        """Yield warnings about arguments that the metric function may not expect."""
-        first = next(iter(self._parameters), "")
+    def check_arguments(self) -> None:
+        """Raise ConfigError if the function would get predicted labels, although its code is for probabilities."""
+        if self.kind == "values" or self.is_from_sklearn or self._takes_probabilities:
+            return
+        name = self._prediction_parameter
         called = getattr(getattr(_unwrap(self.function), "__code__", None), "co_names", ())
+        if "bincount" in called or "unique" in called:  # whose argmax is the most frequent label
+            called = [each for each in called if each != "argmax"]
+        if "label" not in name and ("logit" in name or NEEDS_PROBABILITIES.search(" ".join(called))):
+            raise ConfigError(
+                f"The metric {self.name} is written for scores, but its parameter {name!r} would get predicted labels. "
+                "Name that parameter y_proba for probabilities, or predicted_labels for labels."
+            )
+
+    def list_warnings(self, is_weighted: bool) -> Iterator[str]:
+        """Yield warnings if the function is reported under another name, or does not get the weights."""
         if _get_name(self.function) not in (self.name, "lambda") and not self.is_from_sklearn:
             yield f"a metric function is reported as {self.name}, because its name is taken. Rename the function"
-        if re.search("pred|output|logit", first):
-            yield f"the metric {self.name} gets the true values first, as {first!r}. Write it as f(y_true, y_pred)"
-        if predicts_classes and not self._takes_probabilities and NEEDS_PROBABILITIES.search(" ".join(called)):
-            yield f"the metric {self.name} gets predicted labels. For probabilities, name its second parameter y_proba"
         if is_weighted and "sample_weight" not in self._parameters:
             yield (
                 f"the metric {self.name} ignores data.weight, unless it returns one value per row. To get the weights, "

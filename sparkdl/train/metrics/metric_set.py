@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._base.codec.schema import ClassRegistry, Schema
-from sparkdl._base.text import MACRO_AVERAGES, format_names
+from sparkdl._base.text import AVERAGED_METRICS
 from sparkdl._base.typing import Array, Label, Shape
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn import (
     AsinhScaled,
     BinaryCrossEntropy,
@@ -38,11 +38,13 @@ from sparkdl.train.metrics.classification import (
     ConfusionMatrix,
     LogLoss,
     MeanIoU,
+    PerClassMetric,
     Precision,
     Recall,
     RecallAtK,
     TopKAccuracy,
     TrueClassRankMetric,
+    resolve_average,
 )
 from sparkdl.train.metrics.entities import EntityF1
 from sparkdl.train.metrics.function import FunctionMetric
@@ -82,9 +84,14 @@ METRICS: dict[str, type[Metric]] = {
     "rmse": RootMeanSquaredError,
     "top_k": TopKAccuracy,
 }
-BINARY_NAMES = {f"{name}_binary": (METRICS[name], {"average": "binary"}) for name in MACRO_AVERAGES}
+AVERAGE_NAMES = {
+    f"{name}_{average}": (METRICS[name], {"average": average})
+    for name in AVERAGED_METRICS
+    for average in ("binary", "macro", "micro")
+}
+COUNT_UNSEEN = (TrueClassRankMetric, PerClassMetric, ConfusionMatrix, AUC)  # other metrics need a class's probability
 _FAMILY = ClassRegistry(METRICS, tag="kind")
-_SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY, short_names=BINARY_NAMES)
+_SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY, short_names=AVERAGE_NAMES)
 
 
 def encode_metric(metric: Metric) -> dict[str, Any]:
@@ -142,16 +149,6 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     return (Accuracy(),) if _predicts_probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
 
 
-def explain_macro_averages(metrics: Collection[object], loss: Loss, classes: Sequence[Label]) -> Iterator[str]:
-    """Yield a warning if the user's metrics include a macro average of two classes, but not its binary form."""
-    names = [kind().name for kind in (F1, Precision, Recall) if kind() in metrics and kind("binary") not in metrics]
-    if names and (len(classes) == 2 or (loss.from_logits and loss.target == "values")):
-        yield (
-            f"{format_names(names)}: this is the macro average of both classes, unlike scikit-learn's default. For the "
-            f"class {(classes or (0, 1))[-1]!r} alone, use {format_names([f'{name}_binary' for name in names])}"
-        )
-
-
 def find_metric_for_loss(loss: Loss) -> Metric | None:
     """Find the metric that applies a loss to the final predictions, after averaging over ensemble members.
 
@@ -163,6 +160,13 @@ def find_metric_for_loss(loss: Loss) -> Metric | None:
     """
     pairs = ((Quantile, Pinball()), (LogLinkLoss, Deviance()), (BinaryCrossEntropy, LogLoss()))
     return next((metric for kind, metric in pairs if isinstance(unwrap_loss(loss), kind)), None)
+
+
+class UnseenClasses(NamedTuple):
+    """The classes that a model lacks. Their indices start at `first`, and the last label stands for any later index."""
+
+    first: int
+    labels: tuple[Label, ...] = ("(unseen)",)
 
 
 @dataclass(frozen=True)
@@ -180,6 +184,8 @@ class MetricSet:
         out_shape: Shape of the network's output for one row.
         targets: Names of the predicted values. If given, each is also scored alone, as "metric/target".
         rows: The total number of rows that all accumulators will see. If it is 0, metric functions are skipped.
+        unseen: The classes that the targets may have, but not the model. Their rows count as errors, and are left out
+            of the loss and of other values that need the probability of the true class.
 
     Raises:
         ValueError: If two metrics share a name, or a metric is incompatible with the loss.
@@ -190,6 +196,7 @@ class MetricSet:
     out_shape: Shape
     targets: tuple[str, ...] = field(default=(), kw_only=True)
     rows: int = field(default=0, kw_only=True)
+    unseen: UnseenClasses | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
@@ -221,6 +228,22 @@ class MetricSet:
                     "Use the metric pinball or coverage."
                 )
             metric.accumulator_size(self._get_prediction_shape(metric))
+        for function in self.function_metrics:
+            function.check_arguments()
+            if function.rows > function.max_rows:
+                most = function.max_rows // self._positions_per_row
+                raise ConfigError(
+                    f"The metric function {function.name} can get at most {most:,} rows of this model; got "
+                    f"{self.rows:,}. Evaluate fewer rows, in a fit with a smaller data.valid_fraction or valid set, "
+                    "or use a built-in metric or a subclass of Metric."
+                )
+
+    def allow_unseen(self, classes: tuple[Label, ...]) -> MetricSet:
+        """Return a copy that counts all labels after the model's `classes`, if it has any, as one unseen class.
+
+        :meta private:
+        """
+        return replace(self, unseen=UnseenClasses(len(classes))) if classes else self
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -234,10 +257,11 @@ class MetricSet:
 
     @cached_property
     def function_metrics(self) -> list[FunctionMetric]:
-        """The metrics that are functions, each sized to collect `rows` rows, even if that exceeds its row limit."""
+        """The metrics that are functions, each sized to collect `rows` rows."""
         is_tagged = self.loss.target == "values" and self.loss.from_logits
         options: dict[str, Any] = {"kind": "tags" if is_tagged else self.loss.target}
         options |= {"quantiles": len(self._quantile_levels), "rows": self.rows * self._positions_per_row}
+        options |= {"unseen": self.unseen.labels if self.unseen else ()}
         functions = [metric for metric in self.metrics if isinstance(metric, FunctionMetric)]
         return [replace(metric, shape=self._get_prediction_shape(metric), **options) for metric in functions]
 
@@ -247,15 +271,9 @@ class MetricSet:
         return math.prod(self.loss.infer_prediction_shape(self.out_shape)[:-1]) if is_per_position else 1
 
     def list_warnings(self, is_weighted: bool) -> Iterator[str]:
-        """Yield warnings about metrics that are left out, or that may not measure what the user expects."""
+        """Yield warnings about the names and the weights of metric functions."""
         for function in self.function_metrics:
-            yield from function.list_warnings(function.kind != "values", is_weighted)
-            if function.rows > function.max_rows:
-                yield (
-                    f"the metric {function.name} is left out: a function gets at most "
-                    f"{function.max_rows // self._positions_per_row:,} rows of this model; got {self.rows:,}. "
-                    "Validate or evaluate on fewer rows, or write it as a subclass of Metric"
-                )
+            yield from function.list_warnings(is_weighted)
 
     def create_accumulator(self, *, first_row: int = 0) -> Array:
         """Create a vector in which `update` accumulates the running sums of the loss and metrics.
@@ -282,7 +300,13 @@ class MetricSet:
         """
         if len(z) == 0:
             return
-        loss, weight = known if known is not None else self.loss(z, y, w)[:2]
+        seen: Array | slice = slice(None)
+        if self.unseen is not None and y.max() >= self.unseen.first:
+            seen = y.reshape(len(y), -1).max(axis=1) < self.unseen.first
+            y = np.minimum(y, self.unseen.first + len(self.unseen.labels) - 1)
+        if known is None:
+            known = self.loss(z[seen], y[seen], None if w is None else w[seen])[:2] if len(y[seen]) else (0.0, 0.0)
+        loss, weight = known
         acc[0] += loss
         acc[1] += weight
         acc[2] += len(z)
@@ -304,12 +328,15 @@ class MetricSet:
         self._update_metrics(acc, z, pred, y, weights)
 
     def update_from_predictions(self, acc: Array, pred: Array, y: Array, w: Array) -> None:
-        """Add stored predictions (N, ...) to the sums of the metrics, in place. The loss stays 0.
+        """Add stored predictions (N, ...) to the sums of the metrics, in place.
+
+        The loss stays 0, and the row count omits the rows of unseen classes.
 
         :meta private:
         """
-        acc[1] += w.sum()
-        acc[2] += len(pred)
+        seen = y.reshape(len(y), -1).max(axis=1) < self.unseen.first if self.unseen else np.ones(len(y), bool)
+        acc[1] += w[seen].sum()
+        acc[2] += seen.sum()
         if isinstance(self.loss, PerPosition):
             self._update_entities(acc, pred, y, w)
             pred, y, w = type(self.loss)().select_labeled(pred, y, w)  # predictions have their classes last
@@ -319,23 +346,37 @@ class MetricSet:
         """Update the metric that reads whole sequences instead of single positions."""
         for metric, sums in self._split_sums_by_metric(acc):
             if isinstance(metric, EntityF1) and isinstance(self.loss, PerStep):
-                metric.add_sequences(sums, self.loss.tags, scores.argmax(axis=2), y, w)
+                tags = (*self.loss.tags, *map(str, self.unseen.labels if self.unseen else ()))
+                metric.add_sequences(sums, tags, scores.argmax(axis=2), y, w)
 
     def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:
+        seen = None if self.unseen is None else y.reshape(len(y)) < self.unseen.first
         for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
-            y_pred, y_true = pred, y
-            if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
-                offset = self.target_mean_for_r2.reshape(pred.shape[1:])
-                y_pred, y_true = pred - offset, y.reshape(pred.shape) - offset
-            if column is not None:
-                y_pred = y_pred[:, [column]]
-                y_true = y_true if self._quantile_levels else y_true[:, column]
-            if self._is_multilabel(metric):
-                labels = (y_true.reshape(-1) > 0.5).astype(np.int64)
-                label_weights = np.repeat(weights, math.prod(y_pred.shape[1:]))
-                metric.update(sums, y_pred.reshape(-1, 1), y_pred.reshape(-1, 1), labels, label_weights)
-            else:
-                metric.update(sums, z, y_pred, y_true, weights)
+            if seen is None or seen.all():
+                self._update_metric(metric, sums, column, z, pred, y, weights)
+            elif isinstance(metric, COUNT_UNSEEN) or (isinstance(metric, FunctionMetric) and metric.takes_classes):
+                metric.update(sums, z, pred, y.reshape(-1).astype(np.int64), weights)
+            elif seen.any():
+                self._update_metric(metric, sums, column, z[seen], pred[seen], y[seen], weights[seen])
+
+    def _update_metric(
+        self, metric: Metric, sums: Array, column: int | None, z: Array, pred: Array, y: Array, weights: Array
+    ) -> None:
+        y_pred, y_true = pred, y
+        if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
+            offset = self.target_mean_for_r2.reshape(pred.shape[1:])
+            y_pred, y_true = pred - offset, y.reshape(pred.shape) - offset
+        if column is not None:
+            y_pred = y_pred[:, [column]]
+            y_true = y_true if self._quantile_levels else y_true[:, column]
+        if column is None and isinstance(metric, PerClassMetric) and self._averages_tags(metric):
+            metric.add_tags(sums, pred, y.reshape(pred.shape), weights)
+        elif self._is_multilabel(metric):
+            labels = y_true.reshape(-1) if isinstance(metric, LogLoss) else (y_true.reshape(-1) > 0.5).astype(np.int64)
+            label_weights = np.repeat(weights, math.prod(y_pred.shape[1:]))
+            metric.update(sums, y_pred.reshape(-1, 1), y_pred.reshape(-1, 1), labels, label_weights)
+        else:
+            metric.update(sums, z, y_pred, y_true, weights)
 
     @cached_property
     def target_mean_for_r2(self) -> Array | None:
@@ -405,11 +446,15 @@ class MetricSet:
     @cached_property
     def _accumulator_end_offsets(self) -> list[int]:
         """The positions at which the loss's section and each metric's section end in the vector of running sums."""
-        sizes = (
-            m.accumulator_size(self._get_prediction_shape(m) if column is None else (1,))
-            for _, m, column in self._reported_metrics
-        )
+        sizes = (self._count_sums(metric, column) for _, metric, column in self._reported_metrics)
         return list(itertools.accumulate(sizes, initial=3))
+
+    def _count_sums(self, metric: Metric, column: int | None) -> int:
+        shape = self._get_prediction_shape(metric) if column is None else (1,)
+        if self.unseen is not None and isinstance(metric, PerClassMetric | ConfusionMatrix):
+            classes = max(*shape, self.unseen.first + len(self.unseen.labels))
+            return 3 * classes if isinstance(metric, PerClassMetric) else classes**2
+        return metric.accumulator_size(shape)
 
     @cached_property
     def _reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
@@ -422,7 +467,7 @@ class MetricSet:
             if type(metric) in METRICS.values() and not isinstance(metric, RecallAtK):  # others may need whole rows
                 for i, name in enumerate(self.targets):
                     entries.append((f"{metric.name}/{name}", self._configure_metric_from_loss(metric, i), i))
-        return [*entries, *((f.name, f, None) for f in self.function_metrics if 0 < f.rows <= f.max_rows)]
+        return [*entries, *((f.name, f, None) for f in self.function_metrics if f.rows)]
 
     @cached_property
     def _quantile_levels(self) -> tuple[float, ...]:
@@ -430,7 +475,11 @@ class MetricSet:
         return loss.levels if isinstance(loss, Quantile) else ()
 
     def _configure_metric_from_loss(self, metric: Metric, column: int | None) -> Metric:
-        """Return the metric with the training loss's quantile levels or Tweedie power filled in, where needed."""
+        """Return the metric with the training loss's quantile levels or Tweedie power, or its average, filled in."""
+        if isinstance(metric, PerClassMetric):
+            if column is not None and self._averages_tags(metric):  # one tag's own score
+                return replace(metric, average="binary")
+            return resolve_average(metric, self._get_prediction_shape(metric)[-1])
         if isinstance(metric, Pinball) and self._quantile_levels:
             return Pinball(self._quantile_levels if column is None else self._quantile_levels[column])
         if isinstance(loss := unwrap_loss(self.loss), LogLinkLoss) and metric == Deviance():
@@ -441,8 +490,15 @@ class MetricSet:
         """Return whether the metric treats each output as a separate binary label."""
         return metric.target == "classes" and self.loss.target == "values" and not isinstance(metric, RecallAtK)
 
+    def _averages_tags(self, metric: Metric) -> bool:
+        """Return whether the metric is a macro or micro average over several independent tags."""
+        is_average = isinstance(metric, F1 | Precision | Recall) and metric.average in ("macro", "micro")
+        shape = self.loss.infer_prediction_shape(self.out_shape)
+        return is_average and self._is_multilabel(metric) and len(shape) == 1 and shape[0] > 1
+
     def _get_prediction_shape(self, metric: Metric) -> Shape:
-        shape = (1,) if self._is_multilabel(metric) else self.loss.infer_prediction_shape(self.out_shape)
+        is_pooled = self._is_multilabel(metric) and not self._averages_tags(metric)
+        shape = (1,) if is_pooled else self.loss.infer_prediction_shape(self.out_shape)
         return shape[-1:] if isinstance(self.loss, PerPosition) else shape
 
     def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:

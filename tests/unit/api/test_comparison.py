@@ -68,18 +68,19 @@ def assert_paired_interval(entry, per_row):
 
 def test_metrics_match_scikit_learn_whatever_the_order_and_set_of_classes(models):
     every = {"narrow": fit(("x",), rows=TRAIN[TRAIN.y != "mid"]), "reversed": reverse_classes(models["strong"])}
-    result = sparkdl.compare(every | models, pd.concat([TEST, TEST[:7].assign(y="other")]))
-    assert result.rows == len(TEST)
+    rows = pd.concat([TEST, TEST[:7].assign(y="other")])
+    result = sparkdl.compare(every | models, rows)
+    assert result.rows == len(rows)
     for name, model in (every | models).items():
-        predicted = model.predict_labels(TEST)
-        assert result.metrics[name]["accuracy"] == pytest.approx(metrics.accuracy_score(TEST.y, predicted))
-        assert result.metrics[name]["f1"] == pytest.approx(metrics.f1_score(TEST.y, predicted, average="macro"))
-        expected = metrics.precision_recall_fscore_support(TEST.y, predicted, labels=NAMES, zero_division=0)
+        predicted = model.predict_labels(rows)
+        assert result.metrics[name]["accuracy"] == pytest.approx(metrics.accuracy_score(rows.y, predicted))
+        assert result.metrics[name]["f1"] == pytest.approx(metrics.f1_score(rows.y, predicted, average="macro"))
+        expected = metrics.precision_recall_fscore_support(rows.y, predicted, labels=NAMES, zero_division=0)
         found = [[result.per_class[name][c][key] for c in NAMES] for key in ("precision", "recall", "f1", "support")]
         np.testing.assert_allclose(found, expected)
     log_loss = metrics.log_loss(TEST.y, models["strong"].predict(TEST))
     assert result.metrics["reversed"]["log_loss"] == pytest.approx(log_loss, rel=1e-4)
-    assert re.search("7 rows are excluded.*narrow lacks the classes mid,", str(result), re.DOTALL)
+    assert re.search("7 rows count as errors.*narrow lacks the classes mid,", str(result), re.DOTALL)
 
 
 def test_differences_have_paired_intervals_and_findings(models):

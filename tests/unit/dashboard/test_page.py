@@ -17,7 +17,7 @@ MARKUP = "</script><script>document.title='taken'</script><img src=x onerror=\"d
 TITLES = {
     "sent_mb": "data sent by one worker (MB per epoch)",
     "staleness_max": "maximum staleness (updates)",
-    "f1": "F1 (macro)",
+    "f1_macro": "F1 (macro)",
     "mean_iou": "mean IoU",
     "rmse/unit_price": "RMSE: unit_price",
     "log_loss": "log loss",

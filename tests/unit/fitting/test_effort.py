@@ -1,6 +1,5 @@
 """The varied networks of a small table, and `effort`."""
 
-import logging
 import os
 import signal
 from dataclasses import replace
@@ -99,11 +98,9 @@ def test_the_best_effort_refuses_a_strategy_without_minibatches():
         fit(net=SMALL | {"dropout": 0.0}, strategy="lbfgs")
 
 
-def test_the_best_effort_without_validation_rows_warns():
-    planned = plan(spec=replace(SPEC, valid_fraction=0.0), training={"effort": "best", "epochs": 1})
-    ((level, message),) = planned.departures
-    assert (planned.finisher.networks, level) == (1, logging.WARNING)
-    assert "needs validation rows" in message
+def test_the_best_effort_without_validation_rows_is_refused():
+    with pytest.raises(ConfigError, match=r'needs validation rows.*effort="default"'):
+        plan(spec=replace(SPEC, valid_fraction=0.0), training={"effort": "best", "epochs": 1})
 
 
 def test_variants_keep_the_users_values():

@@ -193,16 +193,12 @@ def test_a_short_fit_with_small_batches_is_level_with_plain_training():
     assert default["loss"] < 1.5 * plain["loss"]
 
 
-def test_a_default_fit_can_be_extended_as_if_it_had_ten_epochs(tmp_path, caplog):
+def test_a_default_fit_resumes_only_with_more_epochs_than_it_has_trained(tmp_path):
     rows = make_noisy_rows(30, width=5)
-    first = fit(rows, checkpoints=tmp_path)
-    assert len(first.history) == 20
-    with pytest.raises(ConfigError, match=r"epoch 20, but training\.epochs is 9\. Increase epochs"):
-        fit(rows, checkpoints=tmp_path, epochs=9)
-    for epochs in (10, 15, 15):
-        caplog.clear()
-        np.testing.assert_array_equal(fit(rows, checkpoints=tmp_path, epochs=epochs).params, first.params)
-        assert "set more than 20 epochs" in caplog.text
+    assert len(fit(rows, checkpoints=tmp_path).history) == 20
+    for epochs in (9, 15):
+        with pytest.raises(ConfigError, match=rf"epoch 20, but training\.epochs is {epochs}\. Increase epochs"):
+            fit(rows, checkpoints=tmp_path, epochs=epochs)
     assert len(fit(rows, checkpoints=tmp_path, epochs=22).history) == 22
     with pytest.raises(ConfigError, match=r"epoch 22, but training\.epochs is 15"):  # the user has chosen this length
         fit(rows, checkpoints=tmp_path, epochs=15)

@@ -354,11 +354,12 @@ def test_a_value_with_statistics_but_no_embedding_is_not_reported_as_unseen():
     assert model.measure_unseen_categories(scored)["user"] == 0.25
 
 
-def test_fine_tuning_warns_that_it_cannot_add_statistics(plain, tmp_path, caplog):
+def test_fine_tuning_cannot_add_statistics(plain, tmp_path):
     plain.save(tmp_path / "model")
-    tuned = fit_briefly(ROWS, spec={"target_statistics": True}, weights=tmp_path / "model")
+    with pytest.raises(ConfigError, match="target_statistics = false"):
+        fit_briefly(ROWS, spec={"target_statistics": True}, weights=tmp_path / "model")
+    tuned = fit_briefly(ROWS, spec={"target_statistics": False}, weights=tmp_path / "model")
     assert get_statistics(tuned.data) is None
-    assert "data.target_statistics has no effect" in caplog.text
 
 
 def test_the_keys_count_against_the_limit_of_the_vocabularies(monkeypatch):

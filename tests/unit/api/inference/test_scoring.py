@@ -202,9 +202,12 @@ def test_unseen_categories_are_reported(cities: TrainedModel, caplog: pytest.Log
         assert "Share of 4 rows: 'city' 25.0%" in caplog.text
 
 
-def test_evaluate_excludes_and_counts_unseen_labels(cities: TrainedModel, caplog: pytest.LogCaptureFixture) -> None:
+def test_evaluate_counts_unseen_labels_as_errors(cities: TrainedModel, caplog: pytest.LogCaptureFixture) -> None:
     rows = pa.table({"x": [0.0, 1.0, 2.0], "city": ["Ulm"] * 3, "y": ["a", "b", "A"]})
-    assert cities.evaluate(rows) == pytest.approx(cities.evaluate(rows.slice(0, 2)) | {"unseen_label_rows": 1})
+    known = cities.evaluate(rows.slice(0, 2))
+    assert cities.evaluate(rows) == pytest.approx(
+        known | {"accuracy": known["accuracy"] * 2 / 3, "unseen_label_rows": 1}
+    )
     assert "1 of 3 rows have a label, such as 'A'" in caplog.text
     assert cities.calibration(rows).counts[:2].sum() == 2
     with pytest.raises(DataError, match="must be spelled as in the training data"):

@@ -91,8 +91,9 @@ def test_a_class_that_one_model_does_not_know_counts_against_it(classes: pa.Tabl
     (result,), compute_metric = compute_metric_sums_for_models([three, two], METRICS["accuracy"](), [classes])
     assert compute_metric(1, result.buckets[1].sum(axis=0)) == pytest.approx(np.mean((x > 0) == y))
     assert compute_metric(0, result.buckets[0].sum(axis=0)) == pytest.approx(np.mean(np.where(x > 2.25, 2, x > 0) == y))
-    (result,), _ = compute_metric_sums_for_models([two], METRICS["accuracy"](), [classes])
-    assert (result.unknown, result.buckets[0, :, 2].sum()) == (np.sum(y == 2), np.sum(y < 2))
+    (result,), compute_metric = compute_metric_sums_for_models([two], METRICS["accuracy"](), [classes])
+    assert (result.unknown, result.buckets[0, :, 2].sum()) == (np.sum(y == 2), len(y))
+    assert compute_metric(0, result.buckets[0].sum(axis=0)) == pytest.approx(np.mean((x > 0) == y))
 
 
 def test_rows_of_one_key_share_a_bucket(values: pa.Table) -> None:
@@ -260,9 +261,9 @@ def test_detector_that_finds_more_wins_whatever_its_error():
     assert (same.contrast, same.reasons) == (None, ())
 
 
-def test_a_macro_average_of_two_classes_gets_a_warning(values):
+def test_the_verdict_names_the_average(values):
     rows = values.set_column(1, "y", pc.greater(values["y"], 0))
     model = linear(rows, [-1, 1, 0, 0])
-    for metric, count in ((F1(), 1), (F1("binary"), 0)):
+    for metric, name in ((F1(), "f1_binary"), (F1("macro"), "f1_macro")):
         verdict = evaluate_candidate(model, model, rows, None, PromotionRulesConfig(metric=metric))
-        assert sum("use f1_binary" in warning for warning in verdict.warnings) == count
+        assert (verdict.metric, verdict.warnings) == (name, ())

@@ -3,13 +3,15 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, TrainingError
+from sparkdl.train.callbacks import base
 from sparkdl.train.callbacks import base as module
 from sparkdl.train.callbacks.base import (
     BestModel,
@@ -273,3 +275,21 @@ def test_direction_is_inferred_from_the_metric_name() -> None:
 def test_invalid_arguments_are_rejected(build: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         build()
+
+
+@pytest.mark.parametrize(("failing", "fails"), [({1}, True), ({2}, False), ({3}, False), ({3, 4}, True)], ids=str)
+def test_a_history_is_delivered_or_the_fit_fails(tmp_path, monkeypatch, failing, fails):
+    path = tmp_path / "history.jsonl"
+    calls = []
+
+    def write(*args, **options):
+        calls.append(args)
+        if len(calls) in failing:
+            raise OSError("the storage is offline")
+        write_file(*args, **options)
+
+    write_file = base.write_file
+    monkeypatch.setattr(base, "write_file", write)
+    with pytest.raises(TrainingError, match="offline") if fails else nullcontext():
+        fit(HistoryFile(path), [0.5, 0.4, 0.3])
+    assert fails or len(path.read_text().splitlines()) == 3

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from sparkdl.compiled import use_compiled_kernels
-from sparkdl.errors import ConfigError, ModelFormatError
+from sparkdl.errors import ConfigError, ModelFormatError, TrainingError
 from sparkdl.nn import Dense, Layout, Sequential
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
@@ -386,13 +386,28 @@ def test_insufficient_disk_space_fails_before_training(tmp_path: Path) -> None:
         saved.prepare_folder(large(1))
 
 
-def test_nothing_is_written_after_losing_the_lock(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_training_ends_if_checkpoints_cannot_be_written(tmp_path: Path) -> None:
+    saved = CheckpointManager(Full(tmp_path, 500_000), str(tmp_path), LAYOUT)
+    with pytest.raises(TrainingError, match="No space left"):
+        saved.save(large(1))
+    for step in (10, 20):  # a success starts the count again
+        saved.save(trained(step))
+        saved.save(large(step + 1))
+        saved.save(large(step + 2))
+    with pytest.raises(TrainingError, match="step-00000023"):
+        saved.save(large(23))
+    saved.save(trained(30))
+    with pytest.raises(TrainingError, match="step-00000031"):
+        saved.save_final(large(31))
+
+
+def test_nothing_is_written_after_losing_the_lock(tmp_path: Path) -> None:
     with Lock(LocalFiles(), str(tmp_path / ".lock"), "it") as lock:
         saved = checkpoints(tmp_path, lock=lock)
         saved.save(trained(10))
         lock.lost = True
-        saved.save(trained(20))
-    assert "is not written: another job has taken the folder over" in caplog.text
+        with pytest.raises(TrainingError, match="Another job has taken"):
+            saved.save(trained(20))
     assert [name for name in names(tmp_path) if name != ".lock"] == ["step-00000010"]
 
 

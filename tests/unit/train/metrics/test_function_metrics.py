@@ -1,7 +1,5 @@
 """Functions as metrics give the value that scikit-learn computes from the model's predictions."""
 
-import io
-import logging
 from functools import partial
 
 import numpy as np
@@ -11,10 +9,13 @@ from sklearn import metrics as sk
 
 import sparkdl
 from sparkdl import nn, strategies, tuning
+from sparkdl.config.settings import RunOptions
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.shards import sample
+from sparkdl.storage.upgrade import upgrade, upgrade_evaluation, upgrade_metrics
 from sparkdl.train.metrics import function
 from sparkdl.train.metrics.regression import RowAveragedMetric
+from tests.support.defaults import patch_options
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -76,12 +77,41 @@ def test_probabilities_of_many_classes_are_sorted_by_label():
     assert model.history[-1]["val_confusion_matrix"] == expected
 
 
-def test_rows_with_an_unknown_label_are_left_out():
-    model = fit("answer", 2, [sk.accuracy_score], epochs=1)
-    rows = pd.concat([VALID, TRAIN[:7].assign(answer="maybe")])
-    scores = model.evaluate(rows, 3)
-    assert scores["unseen_label_rows"] == 7
-    assert scores["accuracy_score"] == pytest.approx(np.mean(model.predict_labels(VALID) == VALID.answer))
+def test_rows_of_classes_that_the_model_lacks_count_as_errors():
+    model = fit("size", 3, ["accuracy"], epochs=1)
+    rows = pd.concat([VALID, TRAIN[:7].assign(size="huge"), TRAIN[7:10].assign(size="tiny")])
+    y, predicted = rows["size"], model.predict_labels(rows)
+    expected = {
+        "accuracy": sk.accuracy_score(y, predicted),
+        "f1": sk.f1_score(y, predicted, average="macro"),
+        "recall_micro": sk.recall_score(y, predicted, average="micro"),
+    }
+    others = [sk.accuracy_score, {"name": "top_k", "k": 1}, "log_loss", "confusion_matrix"]
+    scores = model.evaluate(rows, 3, metrics=[*expected, *others])
+    assert {name: scores[name] for name in expected} == pytest.approx(expected)
+    assert [scores["accuracy_score"], scores["top_1"]] == pytest.approx([expected["accuracy"]] * 2)
+    assert (scores["unseen_label_rows"], np.sum(scores["confusion_matrix"])) == (10, len(rows))
+    assert [scores["loss"], scores["log_loss"]] == pytest.approx([model.evaluate(VALID)["loss"]] * 2, rel=1e-5)
+    compared = sparkdl.compare([model, model], rows).metrics["model 1"]
+    assert [compared["accuracy"], compared["f1"]] == pytest.approx([expected["accuracy"], expected["f1"]])
+    assert model.importance(rows, metric="accuracy").score == pytest.approx(expected["accuracy"])
+    summary = model.bound_task.analyze_errors(model.predict(rows), y.to_numpy(), model.data).summary
+    assert summary["accuracy"] == pytest.approx(expected["accuracy"])
+    validated = fit("size", 4, ["accuracy"], valid=rows[:-3], epochs=1)
+    assert validated.history[-1]["val_accuracy"] == pytest.approx(
+        np.mean(validated.predict_labels(rows)[:-3] == y[:-3])
+    )
+
+
+def test_a_third_class_is_negative_for_a_binary_model():
+    model = fit("high", 2, ["f1", "accuracy", "auc"])
+    rows = pd.concat([VALID, TRAIN[:9].assign(high=2)])
+    y, predicted = rows["high"], model.predict_labels(rows)
+    scores = model.evaluate(rows)
+    assert scores["accuracy"] == pytest.approx(np.mean(y == predicted))
+    assert scores["f1"] == pytest.approx(sk.f1_score(y == 1, predicted == 1))
+    assert scores["auc"] == pytest.approx(sk.roc_auc_score(y == 1, model.predict(rows)[:, -1]), abs=0.01)
+    assert model.evaluate(rows, metrics=[sk.f1_score])["f1_score"] == pytest.approx(scores["f1"])
 
 
 def test_tags_and_several_targets_are_matrices():
@@ -176,14 +206,14 @@ def test_search_ranks_by_a_function(tmp_path):
     assert found.model.evaluate(VALID)["f1_loss"] == pytest.approx(found.results.val_f1_loss.min())
 
 
-def test_too_many_rows_leave_the_function_out_with_a_warning(monkeypatch, caplog):
+def test_a_function_is_refused_for_too_many_rows(monkeypatch):
     monkeypatch.setattr(function, "MAX_VALUES", 3 * 39)
-    model = fit("high", 2, [f1_loss])
-    assert "at most 39 rows of this model; got 40" in caplog.text
-    assert "val_f1_loss" not in model.history
+    with pytest.raises(ConfigError, match="at most 39 rows of this model; got 40"):
+        fit("high", 2, [f1_loss])
+    model = fit("high", 2, [f1_loss], valid=VALID[:39])
     assert "f1_loss" in model.evaluate(VALID[:39])
-    assert "f1_loss" not in model.evaluate(ROWS)
-    assert "got 90" in caplog.text
+    with pytest.raises(ConfigError, match="got 90"):
+        model.evaluate(ROWS)
 
 
 def test_verdict_never_computes_a_function_on_a_sample(monkeypatch):
@@ -209,11 +239,10 @@ def test_model_resumes_saves_and_compares_without_the_function(tmp_path):
 
 def test_mistakes_in_a_function_are_named(caplog):
     def precision(pred, target):
-        return sk.roc_auc_score(pred, target)
+        return sk.precision_score(target, pred, zero_division=0)
 
     fit("high", 2, [precision], epochs=1)
-    for text in ("reported as precision_2", "true values first", "y_proba"):
-        assert text in caplog.text
+    assert "reported as precision_2" in caplog.text
     with pytest.raises(ConfigError, match=r"f1_score failed .*average"):
         fit("size", 3, [sk.f1_score])
     with pytest.raises(ConfigError, match="must return numbers"):
@@ -249,24 +278,92 @@ def test_functions_are_refused_where_they_cannot_be_computed():
             model.evaluate(rows, metrics=[auc])
 
 
-def test_macro_averages_say_so(caplog):
-    stream = io.StringIO()
-    model = fit("answer", 2, ["f1", "recall"], callbacks=[sparkdl.Progress(stream)])
-    (warning,) = (record.message for record in caplog.records if "macro" in record.message)
-    assert "'yes' alone, use f1_binary, recall_binary" in warning
-    shown = (model.history, model.verdict, model._repr_html_(), sparkdl.compare([model, model], VALID))
-    for text in (stream.getvalue(), *map(str, shown)):
-        assert "(macro)" in text
-    expected = sk.f1_score(VALID.answer, model.predict_labels(VALID), pos_label="yes")
-    assert model.evaluate(VALID, metrics=["f1_binary"])["f1_binary"] == pytest.approx(expected)
-    caplog.clear()
-    model.evaluate(VALID, metrics=["precision"])
-    assert "use precision_binary" in caplog.text
-    caplog.clear()
-    with caplog.at_level(logging.WARNING):
-        fit("size", 3, ["f1"], epochs=1)
-        fit("answer", 2, ["f1", "f1_binary"], epochs=1)
-    assert "macro" not in caplog.text
+def test_two_classes_are_scored_by_the_positive_one():
+    model = fit("answer", 2, ["f1", "precision", "recall", "f1_binary", "f1_macro"])
+    y, predicted = VALID.answer, model.predict_labels(VALID)
+    precision, recall, f1, _ = sk.precision_recall_fscore_support(y, predicted, pos_label="yes", average="binary")
+    macro = sk.f1_score(y, predicted, average="macro")
+    assert f1 != pytest.approx(macro)
+    assert_scores(model, {"f1": f1, "precision": precision, "recall": recall, "f1_binary": f1, "f1_macro": macro})
+
+
+def test_a_stored_fit_that_averaged_two_classes_keeps_that_meaning(tmp_path, monkeypatch):
+    options = {"callbacks": [sparkdl.BestModel("val_f1")], "checkpoints": tmp_path / "run"}
+    with monkeypatch.context() as patch:
+        patch_options(patch, RunOptions, scores_positive_class=False)
+        fit("answer", 2, ["f1"], epochs=1, **options)
+    resumed = fit("answer", 2, ["f1"], **options)
+    resumed.save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    expected = fit("answer", 2, ["f1_macro"]).history["val_f1_macro"]
+    assert resumed.history["val_f1"] == model.history["val_f1_macro"] == expected
+    assert model.evaluate(VALID)["f1_macro"] == model.verdict.metrics["f1_macro"] == pytest.approx(max(expected))
+
+
+def test_stored_macro_averages_are_migrated():
+    stored = {"metrics": [{"kind": "f1", "average": "macro"}]}
+    assert upgrade_metrics(stored, [{"f1": 0.5}], 2) == (stored, [{"f1_macro": 0.5}])
+    assert upgrade_metrics(stored, [{"f1": 0.5}], 3) == (
+        {"metrics": [{"kind": "f1", "average": "auto"}]},
+        [{"f1": 0.5}],
+    )
+    assert upgrade_metrics(stored, [{"f1_macro": 0.5}], 3) == (stored, [{"f1_macro": 0.5}])
+    for name, today in (("f1", "f1_macro"), ("f1_binary", "f1_binary")):
+        assert upgrade_evaluation({"evaluation": {"metric": name}}) == {"evaluation": {"metric": today}}
+    training = {"metrics": [{"name": "f1", "average": "macro"}], "early_stopping": {"monitor": "val_f1"}}
+    config = upgrade("config", {"training": training, "data": {"features": ["f1"]}})
+    assert config == {
+        "training": training | {"early_stopping": {"monitor": "val_f1_macro"}},
+        "data": {"features": ["f1"]},
+    }
+    assert not upgrade("journal", {})["run"]["scores_positive_class"]
+
+
+def test_averages_of_tags_are_those_of_scikit_learn():
+    model = fit(("high", "left"), 2, ["f1", "f1_macro", "recall_micro"])
+    y, predicted = VALID[["high", "left"]], model.predict(VALID) > 0.5
+    expected = {
+        "f1": sk.f1_score(y, predicted, average="micro"),
+        "f1_macro": sk.f1_score(y, predicted, average="macro"),
+    }
+    assert_scores(model, expected | {"recall_micro": sk.recall_score(y, predicted, average="micro")})
+    assert model.evaluate(VALID)["f1_macro/left"] == pytest.approx(sk.f1_score(y["left"], predicted[:, 1]))
+
+
+def test_the_names_of_the_parameters_give_their_order():
+    model = fit("amount", 1, (), epochs=1)
+    functions = [
+        lambda pred, target: np.mean(pred - target),
+        lambda outputs, y: np.mean(outputs - y),
+        lambda y_true, y_pred: np.mean(y_pred - y_true),
+        lambda scores, estimates: np.mean(estimates - scores),
+        lambda true_output, output: np.mean(output - true_output),
+    ]
+    rows = VALID.assign(amount=VALID.amount + 500)
+    _, *found = model.evaluate(rows, metrics=functions).values()
+    assert found == pytest.approx([np.mean(model.predict(rows).ravel() - rows.amount)] * 5, rel=1e-4)
+
+
+def test_a_function_for_scores_never_gets_labels():
+    model = fit("high", 2, (), epochs=1)
+    with pytest.raises(ConfigError, match="y_proba for probabilities, or predicted_labels"):
+        model.evaluate(VALID, metrics=[lambda y_true, y_pred: sk.roc_auc_score(y_true, y_pred)])
+    functions = [
+        lambda y_proba, y_true: sk.roc_auc_score(y_true, y_proba),
+        lambda y_true, predicted_labels: sk.roc_auc_score(y_true, predicted_labels),
+        lambda y_true, y_pred: np.bincount(y_pred).argmax(),
+    ]
+    labels = model.predict_labels(VALID)
+    expected = [sk.roc_auc_score(VALID.high, p) for p in (model.predict(VALID)[:, 1], labels)]
+    _, *found = model.evaluate(VALID, metrics=functions).values()
+    assert found == pytest.approx([*expected, np.bincount(labels).argmax()])
+
+
+def test_the_log_loss_of_rates_is_their_cross_entropy():
+    metrics = sparkdl.train.MetricSet(nn.BinaryCrossEntropy(), (sparkdl.train.metrics.LogLoss(),), (1,))
+    sums = metrics.create_accumulator()
+    metrics.update(sums, np.log([[0.25]]), np.array([[0.1]]), None)  # the odds of a probability of 0.2
+    assert metrics.results(sums)["log_loss"] == pytest.approx(-0.1 * np.log(0.2) - 0.9 * np.log(0.8))
 
 
 class Bias(RowAveragedMetric):
