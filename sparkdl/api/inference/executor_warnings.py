@@ -5,17 +5,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, cast
 
 from pyspark import Accumulator, AccumulatorParam, TaskContext
 from pyspark.sql import SparkSession
 
+from sparkdl.data.stats import dataset
 from sparkdl.data.tabular import records, warnings
 from sparkdl.spark.jobs import is_connect_session
 
 log = logging.getLogger(__name__)
 
-RELAYED = (records.__name__, warnings.__name__)
+RELAYED = (dataset.__name__, records.__name__, warnings.__name__)
 Messages = dict[str, str]  # the first message of each template and column
 
 
@@ -42,7 +42,8 @@ def relay_warnings(relay: Accumulator[Messages] | None) -> Iterator[None]:
 
     def send(record: logging.LogRecord) -> bool:
         if relay is not None and record.levelno >= logging.WARNING:
-            relay.add({f"{record.msg} {cast(Any, record.args)[:1]}": record.getMessage()})
+            names = [each for each in record.args or () if not str(each).replace(",", "").isdecimal()]  # no counts
+            relay.add({f"{record.msg} {names[:1]}": record.getMessage()})
         return True
 
     for name in RELAYED:
