@@ -106,7 +106,8 @@ class Training:
             Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
             "auto" trains in bfloat16 if all workers measure a gain, and scores in bfloat16 on processors with AMX.
         int8: Whether large frozen dense matrices, such as the base weights under LoRA, multiply in int8 during the fit.
-            The trained model keeps its float weights. By default, only a pretrained model that is the network does so.
+            The trained model keeps its float weights. By default, only a pretrained model that is the network does so,
+            and only if a check of the gradient finds it safe.
         effort: How many networks the "tabular" model trains on a small table. "fast" trains one and "default" five.
             "best" trains 32 varied networks as independent tasks, and builds a model of 12 from the best variants.
         recipe: Whether the omitted settings follow the recipe of deep networks: scaled inputs, Muon, a decaying rate,
