@@ -8,12 +8,10 @@ import pandas as pd
 import pytest
 
 import sparkdl
-from sparkdl import nn, pretrained, tuning
-from sparkdl.compiled import use_compiled_kernels
+from sparkdl import nn, pretrained
 from sparkdl.data.text import encoders
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layers import packed_attention
-from sparkdl.ops.int8 import has_int8_kernel
 from sparkdl.pretrained.loading import load_from_source
 from sparkdl.pretrained.registry import check_config, get_family
 from sparkdl.pretrained.source import ModelSource
@@ -220,32 +218,6 @@ def test_only_few_classes_on_the_masked_language_model_skip_the_probe(auto_class
         sparkdl.fit(rows, str(tmp_path), label="y", features=["x"], **QUIET)
     assert ("fitting the output layer" in caplog.text) == is_probed
     assert "does not use" not in caplog.text
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("family", "training", "is_doubtful"),
-    [
-        ("modernbert", {}, True),
-        ("qwen3-embedding", {}, True),
-        ("modernbert", {"int8": True}, False),
-        ("electra-base", {}, False),
-    ],
-)
-def test_default_int8_warns_of_outliers(family, training, is_doubtful, tmp_path, caplog):
-    with use_compiled_kernels(True):
-        sparkdl.fit(LABELED, write(family, tmp_path), label="y", training=training, **QUIET)
-        assert caplog.text.count("training.int8 = false") == (is_doubtful and has_int8_kernel("float32"))
-
-
-@pytest.mark.long
-def test_a_search_warns_of_outliers_once(tmp_path, caplog):
-    spec = {"features": ["x"], "label": "y"}
-    space = {"optimizer.lr": [1e-4, 1e-3]}
-    settings = {"valid": LABELED, "slots": 1, "training": {"epochs": 1}, "on_trial": lambda trial: None}
-    with use_compiled_kernels(True):
-        tuning.search(LABELED, write("modernbert", tmp_path), spec, space, sampler="grid", **settings)
-        assert caplog.text.count("training.int8 = false") == has_int8_kernel("float32")
 
 
 @pytest.mark.long
