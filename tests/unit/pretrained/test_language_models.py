@@ -75,10 +75,16 @@ def test_the_verdict_measures_both_models_on_the_validation_rows(untuned, int8, 
     assert tuned.verdict.metrics == pytest.approx(tuned.evaluate(ROWS[:20], 1), rel=tolerance)
 
 
+def test_a_rate_for_all_weights_is_refused():
+    with pytest.raises(ConfigError, match=r'got 2e-05. Omit optimizer.lr, or set model.tune = "lora"'):
+        fit_briefly(UNEVEN, label="y", lr=2e-5)
+
+
 @pytest.mark.parametrize("int8", [False, True])
 def test_a_gain_that_int8_could_explain_does_not_count(monkeypatch, int8):
     monkeypatch.setattr("sparkdl.apps.text.language_models.beats_baseline", lambda *arguments: True)
-    tuned = fit_briefly(UNEVEN, label="y", optimizer=sparkdl.optim.SGD(1e-5), training={"int8": int8})
+    net = {"name": LLAMA, "tune": "lora"}
+    tuned = fit_briefly(UNEVEN, net=net, label="y", optimizer=sparkdl.optim.SGD(1e-5), training={"int8": int8})
     assert tuned.verdict.beats_baseline is not int8
 
 
