@@ -259,11 +259,13 @@ KINDS = {
             "bytes": frame(x=pictures, y=[0, 1] * 12),
             "paths": beside_images("y", file=spell("images/{}.png", range(24)), y=[0, 1] * 12),
             "ids": beside_images("y", id=range(24), y=[0, 1] * 12),
-        },
-        leaves={
+            "ids in a table": beside_images("y", id=range(24), z=PRICES[:24], y=[0, 1] * 12),
             "paths in a table": beside_images(
                 "y", file=spell("images/{}.png", range(24)), z=PRICES[:24], y=[0, 1] * 12
             ),
+        },
+        leaves={
+            "repeated ids": beside_images("y", id=[*range(12)] * 2, z=PRICES[:24], y=[0, 1] * 12),
             "ages": beside_images("y", x=range(24), y=[0, 1] * 12),
         },
     ),
@@ -550,6 +552,8 @@ LAYOUTS = {
 DOUBTFUL = (
     "a word per row: other tags",
     "class numbers: an open name",
+    "padded token ids: amounts without a link to the label",
+    "times as text: day or month first",
     "sentences between blank lines: statuses",
     "tagging: entities of other lengths",
 )

@@ -44,15 +44,11 @@ def test_padded_amounts_explain_their_sum():
     assert model.evaluate(rows[240:])["mse"] < 0.2 * np.var(rows["y"].to_numpy())
 
 
-@pytest.mark.parametrize(
-    ("name", "setting"),
-    [
-        ("padded token ids: amounts without a link to the label", "length = 12 and padding = 0"),
-    ],
-)
-def test_the_plainer_reading_names_the_setting_for_the_other(name, setting, caplog):
-    describe_choices(name)
-    assert setting in caplog.text
+def test_lists_without_evidence_need_a_setting():
+    rows = make_rows("padded token ids: amounts without a link to the label")
+    with pytest.raises(sparkdl.errors.DataError, match=r'data.shape to \[12\].*"length": 12, "padding": 0'):
+        fit(rows)
+    assert fit(rows, spec={"shape": [12]}).data.shape == (12,)
 
 
 def test_the_validation_split_of_a_folder_is_not_its_test_split(tmp_path, monkeypatch):
