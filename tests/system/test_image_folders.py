@@ -155,7 +155,7 @@ def test_spark_reads_the_names_that_cameras_write(spark, pictures):
     with pytest.raises(DataError, match="start with _"):
         read_files(spark, f"{photo.parents[1]}/*/*.png")
     photo.unlink()
-    assert read_files(spark, f"{photo.parents[1]}/*/*.png").count() == len(pictures) - 1
+    assert read_files(spark, f"{photo.parents[1]}/*/*").count() == len(pictures) - 1
 
 
 def test_plots_beside_a_table_are_not_an_image_folder(pictures):

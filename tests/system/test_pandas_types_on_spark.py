@@ -118,6 +118,11 @@ def test_unreadable_columns_are_skipped_unless_required(
         read_files(spark, str(tmp_path))
 
 
+def test_a_small_file_with_float16_is_read_on_the_driver(spark: SparkSession, tmp_path: Path) -> None:
+    put(tmp_path / "a.parquet", {"half": UNREADABLE["half"]})
+    assert read_files(spark, str(tmp_path / "a.parquet")).first().half == 1
+
+
 def test_corrupt_file_beside_nanoseconds_is_named(spark: SparkSession, tmp_path: Path) -> None:
     put(tmp_path / "day=1/p.parquet", make_columns("ns"))
     put(tmp_path / "day=2/p.parquet", make_columns("ns"))

@@ -47,6 +47,7 @@ UNSPLIT = {
     "orderBy": (lambda df: df.orderBy(F.desc("id")), "repartitionByRange(64, *keys).sortWithinPartitions(*keys)"),
     "by a column": (lambda df: df.repartition("id"), "repartition(64, *keys)"),
     "coalesce": (lambda df: df.orderBy("id").limit(100).coalesce(1), "repartition(64"),
+    "coalesce of fewer": (lambda df: df.coalesce(SLOTS), "repartition(64"),
     "rebalance": (lambda df: df.hint("rebalance"), "repartition(64)"),
     "sortWithinPartitions": (lambda df: df.sortWithinPartitions("prompt"), CHECKPOINT),
     "udf": (lambda df: df.withColumn("id", F.udf(lambda x: x, "long")("id")), CHECKPOINT),

@@ -20,7 +20,7 @@ from sparkdl.cli._output import PredictionOutputOptions
 from sparkdl.cli.predicting import write_predictions
 from sparkdl.data import read_path
 from sparkdl.data.io.zones import to_naive_local_time
-from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.files import get_saved_reader_settings, read_files
 from sparkdl.errors import DataError
 from tests.support.commands import require_success, run_command
 from tests.support.text_files import REJECTED, ROWS, SPEC, VARIANTS
@@ -232,6 +232,7 @@ def test_documents_need_their_encoding_on_spark(spark, tmp_path):
         read_files(spark, tmp_path).collect()
     rows = read_files(spark, tmp_path, options={"encoding": "cp1250"})
     assert [row.text for row in rows.collect()] == ["We went to Łódź."] * 2
+    assert get_saved_reader_settings(rows).options == {"encoding": "cp1250"}
 
 
 @pytest.mark.long

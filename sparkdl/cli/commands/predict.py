@@ -269,7 +269,7 @@ def _score_on_spark(args: argparse.Namespace, model: sparkdl.TrainedModel, spark
     is_table = table is not None or output.format.lower() not in FILES
     with pin_job(output, table, [args.data], args.option, in_place=in_place) as pins:
         copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
-        target = replace(copies.target, replaces_input=replaces_input(args.data, args.out))
+        target = replace(copies.target, replaces_input=replaces_input(args.data, args.out), kept=output.keep)
         rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=target)
         pins.verify_input()
         scorer = _create_scorer(args, model, rows.columns, is_table=is_table)

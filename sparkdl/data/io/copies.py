@@ -86,6 +86,7 @@ class CopyTarget:
         typed_columns: The columns that it stores with another type, in lower case.
         integer_folders: Its partition columns whose folders have plain integers so far, in lower case.
         replaces_input: Whether the output takes the place of the input, and is then the only copy of its content.
+        kept: The input columns that it gets, if not all.
     """
 
     format: str
@@ -94,6 +95,7 @@ class CopyTarget:
     typed_columns: frozenset[str] = frozenset()
     integer_folders: frozenset[str] = frozenset()
     replaces_input: bool = False
+    kept: Sequence[str] | None = None
 
     def require_column_types(self, input_format: str) -> None:
         """Raise ConfigError if text files would replace an input whose format stores column types."""

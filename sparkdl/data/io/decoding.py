@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from sparkdl._base.limits import MAX_RECORD_BYTES
@@ -116,15 +117,17 @@ def build_encoding_error(where: str, encoding: str | None) -> DataError:
     )
 
 
-def decode_document(data: bytes, name: str, encoding: str | None) -> str:
-    """Decode a whole file. Raise DataError if it is not in the encoding of its mark, `encoding` or else UTF-8."""
+def decode_document(data: bytes, name: str, encoding: str | None, fallback: str | None = None) -> str:
+    """Decode a whole file. Raise DataError if it is not in the encoding of its mark, `encoding` or else UTF-8.
+
+    `fallback` is the encoding of a model's training files, which applies to a file that is not UTF-8.
+    """
     encoding = find_encoding(data, encoding)
-    if encoding is None and b"\0" in data[:2]:  # UTF-16 without a mark may be valid UTF-8
-        raise build_encoding_error(name, None)
-    try:
-        return data.decode(encoding or "utf-8")
-    except UnicodeError:
-        raise build_encoding_error(name, encoding) from None
+    default = None if b"\0" in data[:2] else "utf-8"  # UTF-16 without a mark may be valid UTF-8
+    for each in filter(None, [encoding] if encoding else [default, fallback]):
+        with suppress(UnicodeError):
+            return data.decode(each)
+    raise build_encoding_error(name, encoding)
 
 
 def check_record_size(size: int, state: TextParserState) -> None:

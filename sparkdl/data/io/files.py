@@ -240,7 +240,7 @@ def open_file_dataset(
     if listing and (listing.contents != contents.TEXTS or {*source.options, *inherited} <= {"encoding"}):
         examples = list_examples(listing, open_filesystem(listing.root), spec, info, expected_columns)
         if isinstance(examples, Examples):
-            return _open_examples(examples, listing.contents, source.options, columns)
+            return _open_examples(examples, listing.contents, source.options, columns, inherited)
         source = replace(source, path=examples)
         files = [replace(file, sheet=sheet) for file in list_data_files(examples, None)]
     file_format = _choose_table_format(files, source.format)
@@ -455,14 +455,18 @@ def _open_table_dataset(source: TableSource, columns: Collection[str] | None) ->
 
 
 def _open_examples(
-    examples: Examples, kind: str, options: Mapping[str, Any], columns: Collection[str] | None
+    examples: Examples,
+    kind: str,
+    options: Mapping[str, Any],
+    columns: Collection[str] | None,
+    inherited: Mapping[str, Any],
 ) -> FileDataset:
     """Open a folder's images or documents as a dataset with one row per file. The image column holds paths."""
 
     def read_batches(_: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         batches = table.to_batches(IMAGE_BATCH_ROWS)
         if kind == contents.TEXTS and examples.feature in names:
-            return _read_documents(examples.root, batches, encoding)
+            return _read_documents(examples.root, batches, encoding, inherited.get("encoding"))
         return iter(batches)
 
     if options and kind == contents.IMAGES:
@@ -476,15 +480,20 @@ def _open_examples(
     if kind == contents.TEXTS and "path" not in table.column_names and columns is None and not examples.label:
         table = table.append_column("path", table[0])
     schema = pa.schema([field for field in table.schema if columns is None or field.name in columns])
+    choices = reader_options.SavedReaderSettings({"encoding": encoding} if encoding else {})
     folder = DataFile(str(redact(examples.root)), fs.LocalFileSystem(), "", {})
-    return FileDataset(schema, table.column_names, reader_options.SavedReaderSettings(), [folder], read_batches)
+    return FileDataset(schema, table.column_names, choices, [folder], read_batches)
 
 
-def _read_documents(root: str, batches: Sequence[pa.RecordBatch], encoding: str | None) -> Iterator[pa.RecordBatch]:
+def _read_documents(
+    root: str, batches: Sequence[pa.RecordBatch], encoding: str | None, fallback: str | None
+) -> Iterator[pa.RecordBatch]:
     """Replace each path in the batches' first column by the text of its file."""
     storage = open_filesystem(root)
     for batch in batches:
-        texts = [decode_document(storage.read_bytes(path), redact(path), encoding) for path in batch[0].to_pylist()]
+        texts = [
+            decode_document(storage.read_bytes(path), redact(path), encoding, fallback) for path in batch[0].to_pylist()
+        ]
         yield batch.set_column(0, batch.field(0), pa.array(texts, pa.string()))
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import codecs
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 
 from sparkdl._base.credentials import redact
@@ -54,6 +56,8 @@ def inspect_files(
         is_columnar = not is_file and detect_format(file.path for file in files) in ("parquet", "orc", "avro")
         if files and (not is_columnar or io_files.lists_image_folder(files)):
             chosen = io_files.choose_format(files, declared)
+            if is_file and chosen == "parquet" and _is_small_with_float16(files[0].path):
+                return chosen, True
             return chosen if is_file else named or chosen, io_files.find_format_that_spark_lacks(files) is not None
     for path in paths:
         file_format = NOT_ON_SPARK.get(path.lower().rpartition(".")[2])
@@ -83,6 +87,13 @@ def create_dataframe_on_driver(spark: SparkSession, files: io_files.FileDataset,
             )
     schema = pa.schema([(field.name, to_spark_compatible_type(field.type)) for field in files.schema])
     return create_dataframe(spark, pa.Table.from_batches(batches, files.schema).cast(schema, safe=False))
+
+
+def _is_small_with_float16(path: str) -> bool:
+    """Return whether a Parquet file has a float16 column, which Spark cannot read, and fits into the driver."""
+    with suppress(OSError, pa.ArrowException):  # left to Spark
+        return os.path.getsize(path) < MAX_DRIVER_BYTES // 8 and pa.float16() in pq.read_schema(path).types
+    return False
 
 
 def _is_on_driver(spark: SparkSession, path: str) -> bool:

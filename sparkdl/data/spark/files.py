@@ -173,7 +173,11 @@ def read_files(
                 paths = [found]
                 file_format = detect_format(paths)
             elif found is not None:
-                return found
+                has_texts = "binary" not in dict(found.dtypes).values()
+                if is_scored or not (has_texts and "encoding" in options):
+                    return found
+                settings = SavedReaderSettings({"encoding": options["encoding"]})
+                return _store_reader_options_in_metadata(found, settings, label)
         file_format = file_format or "parquet"
         spark_options = {key: options[key] for key in options if key.lower() not in _list_own_options(file_format)}
         ignored = check_file_options(spark, file_format, spark_options)
@@ -339,9 +343,10 @@ def _read_differing_files(
     folders = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in lines.schema if f.name != LINE]
     base = {"basePath": unquote(uris[0]).rsplit("/", len(folders) + 1)[0]} if folders else {}
     files = [escape_glob(unquote(uri)) for uri in uris]
+    copies = reader._copies
     # Without a model or a spec, any column may become a feature.
-    needs_all = reader._copies is not None or reader.inference.default_role == "any"
-    required = reader.select_columns if needs_all else reader._expected
+    needs_all = copies.replaces_input or copies.kept is None if copies else reader.inference.default_role == "any"
+    required = reader.select_columns if needs_all else [*reader._expected, *((copies and copies.kept) or ())]
     return read_merged(spark, reader.format, files, {**base, **options}, folders, required, {})
 
 

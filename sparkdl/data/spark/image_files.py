@@ -138,7 +138,7 @@ def read_folder(
         return rows.select("path", "modificationTime", "length", "content", *labels)
     content = F.col("content").alias(examples.feature, metadata={CONTENT_KEY: True})
     if listing.contents == contents.TEXTS:
-        content = _decode_documents(rows, encoding).alias(examples.feature)
+        content = _decode_documents(rows, encoding, info.csv.get("encoding") if info else None).alias(examples.feature)
     return rows.select(F.col("path").alias("file" if examples.feature == "path" else "path"), content, *labels)
 
 
@@ -228,10 +228,10 @@ def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
     return [escape_glob(f"{url}/{folder}") for folder in sorted(folders)]
 
 
-def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:
+def _decode_documents(rows: DataFrame, encoding: str | None, fallback: str | None) -> Column:
     """Return a column of the decoded documents."""
     use_driver_python(rows.sparkSession)
-    decode = F.udf(lambda data, path: decode_document(data, redact(path), encoding), "string", useArrow=False)
+    decode = F.udf(lambda data, path: decode_document(data, redact(path), encoding, fallback), "string", useArrow=False)
     return decode("content", "path")
 
 

@@ -46,6 +46,7 @@ TYPE_ERROR = re.compile("Illegal Parquet type|Parquet type not|UNSUPPORTED_TIME_
 UNREADABLE_TYPE = re.compile(r"Float16")
 REJECTED_TYPE = re.compile(rf"{UNREADABLE_TYPE.pattern}|Time\(|Timestamp\(.*nanoseconds|UUID")
 MAX_PRECISION = 38
+OMIT_HELP = 'If it is not a feature, train with exclude=["{}"], or predict with --keep and the other columns.'
 MICROSECOND = "INTERVAL '0.000001' SECOND"
 MAGIC = b"PAR1"
 TRAILER_BYTES = 8  # a file ends with its footer, the footer's length and MAGIC
@@ -181,8 +182,8 @@ def skip_unreadable_columns(schemas: Sequence[T.StructType], required: Collectio
         problem = f"Spark cannot read its type, {description}"
         if name in required:
             raise DataError(
-                f"column {name!r} is needed, but {problem}. Write it as float32, a timestamp or text, or train with "
-                f'exclude=["{name}"].'
+                f"column {name!r} is needed, but {problem}. Write it as float32, a timestamp or text. "
+                + OMIT_HELP.format(name)
             )
         log.warning("Skipping the unused column %r, because %s", name, problem)
     return [T.StructType([field for field in schema if field.name not in found]) for schema in schemas]

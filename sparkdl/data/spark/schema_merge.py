@@ -16,6 +16,7 @@ from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.names import select_sources, unify_spellings
 from sparkdl.data.spark.columns import is_case_sensitive, quote_column
 from sparkdl.data.spark.parquet_types import (
+    OMIT_HELP,
     is_rejected_type_error,
     load_with_schema,
     read_rejected_schemas,
@@ -154,7 +155,7 @@ def union_by_name(
         types[name] = _merge_types(typed)[name]
     for name in [name for name, data_type in types.items() if data_type is None]:
         if required_columns is None or name in required_columns:
-            raise DataError(f'{_describe_type_conflict(name, groups)} To train without it, pass exclude=["{name}"].')
+            raise DataError(f"{_describe_type_conflict(name, groups)} {OMIT_HELP.format(name)}")
         log.warning("Skipping the unused column %r: %s", name, _describe_type_conflict(name, groups))
         del types[name]
     frames = [_cast_to_common_schema(load(group), group.schema, types) for group in groups]

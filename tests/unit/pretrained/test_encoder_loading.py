@@ -106,6 +106,7 @@ def waits(monkeypatch):
     seconds = []
     clock = SimpleNamespace(**vars(time) | {"sleep": seconds.append})
     monkeypatch.setattr("huggingface_hub.utils._http.time", clock)
+    monkeypatch.setattr("sparkdl.pretrained._hub.time", clock)
     return seconds
 
 
@@ -119,9 +120,10 @@ def test_a_rate_limit_is_waited_out(hub, waits, limited):
 
 
 @pytest.mark.parametrize("status", [500, 503])
-def test_a_server_error_of_the_listing_is_waited_out(hub, waits, status):
+@pytest.mark.parametrize("part", ["/api/models", "model.safetensors"])
+def test_a_server_error_is_waited_out(hub, waits, status, part):
     answers = iter([(status, {})] * 2)
-    hub.answer = lambda method, path: "/api/models" in path and next(answers, None)
+    hub.answer = lambda method, path: method == "GET" and part in path and next(answers, None)
     assert pretrained.load("tiny/bert").revision == COMMIT
 
 

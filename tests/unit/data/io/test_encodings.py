@@ -10,7 +10,7 @@ from PIL import Image
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.config.load import parse_file
-from sparkdl.data import DataFiles, read_path
+from sparkdl.data import DataFiles, Text, read_path
 from sparkdl.data.layouts.folders import describe_folder
 from sparkdl.errors import DataError
 from tests.support.commands import require_success, run_command
@@ -61,6 +61,15 @@ def test_a_model_keeps_the_encoding_of_its_training_files(tmp_path, encoding):
     expected = model.predict(pa.table({"city": CITIES[encoding] * 20}))
     np.testing.assert_array_equal(model.predict(path), expected)
     np.testing.assert_array_equal(model.predict(standard), expected)
+
+
+def test_a_model_keeps_the_encoding_of_its_documents(tmp_path):
+    for i, city in enumerate(CITIES["cp1250"] * 6):
+        (tmp_path / str(i % 2)).mkdir(exist_ok=True)
+        (tmp_path / f"{i % 2}/{i}.txt").write_text(f"We went to {city} for {i} days.", "cp1250")
+    files = DataFiles(tmp_path, options={"encoding": "cp1250"})
+    model = sparkdl.fit(files, "mlp", DataSpec("text", "label", columns={"text": Text()}), epochs=1)
+    np.testing.assert_array_equal(model.predict(tmp_path), model.predict(files))
 
 
 def test_commands_show_the_option_for_a_model_that_stores_no_encoding(tmp_path):
