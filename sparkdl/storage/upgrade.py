@@ -158,7 +158,12 @@ def find_stored_target_scale(net: Mapping[str, Any]) -> tuple[tuple[float], tupl
 
 
 def upgrade_run_settings(before: dict[str, Any], now: Mapping[str, Any]) -> None:
-    """Add the encoding that releases up to 0.9.0 assumed to an interrupted retraining run, if `now` names it."""
+    """Match an interrupted retraining run to `now`, where 0.9.0 named the encoding or an average differently."""
+    metrics = before.get("training", {}).get("metrics", [])
+    plain = _list_plain_macro_averages(metrics, "name", AVERAGED_METRICS)
+    renamed = [metric | {"average": "auto"} if metric in plain else metric for metric in metrics]
+    if plain and renamed == now["training"]["metrics"]:  # its checkpoint keeps the macro averages
+        before["training"]["metrics"] = renamed
     if now["lake"].get("options", {}).get("encoding") == "cp1252":
         before["lake"].setdefault("options", {}).setdefault("encoding", "cp1252")
 

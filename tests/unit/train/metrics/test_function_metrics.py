@@ -1,9 +1,11 @@
 """Functions as metrics give the value that scikit-learn computes from the model's predictions."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from sklearn import metrics as sk
 
@@ -12,7 +14,8 @@ from sparkdl import nn, strategies, tuning
 from sparkdl.config.settings import RunOptions
 from sparkdl.errors import ConfigError
 from sparkdl.fitting.shards import sample
-from sparkdl.storage.upgrade import upgrade, upgrade_evaluation, upgrade_metrics
+from sparkdl.lake.monitoring.reference import create_label_scorer
+from sparkdl.storage.upgrade import upgrade, upgrade_evaluation, upgrade_metrics, upgrade_run_settings
 from sparkdl.train.metrics import function
 from sparkdl.train.metrics.regression import RowAveragedMetric
 from tests.support.defaults import patch_options
@@ -97,6 +100,10 @@ def test_rows_of_classes_that_the_model_lacks_count_as_errors():
     assert model.importance(rows, metric="accuracy").score == pytest.approx(expected["accuracy"])
     summary = model.bound_task.analyze_errors(model.predict(rows), y.to_numpy(), model.data).summary
     assert summary["accuracy"] == pytest.approx(expected["accuracy"])
+    monitor = create_label_scorer(model, SimpleNamespace(evaluation=SimpleNamespace(metric=model.metrics[0])))
+    targets = monitor.labels.read(pa.table({"size": y.tolist()}))
+    measured = monitor.measure(monitor.add_up_realized(model.predict(rows), targets, np.random.default_rng(0)))
+    assert measured["realized"] == pytest.approx(expected["accuracy"])
     validated = fit("size", 4, ["accuracy"], valid=rows[:-3], epochs=1)
     assert validated.history[-1]["val_accuracy"] == pytest.approx(
         np.mean(validated.predict_labels(rows)[:-3] == y[:-3])
@@ -316,6 +323,9 @@ def test_stored_macro_averages_are_migrated():
         "training": training | {"early_stopping": {"monitor": "val_f1_macro"}},
         "data": {"features": ["f1"]},
     }
+    before, now = ({"lake": {}, "training": {"metrics": [{"name": "f1", "average": a}]}} for a in ("macro", "auto"))
+    upgrade_run_settings(before, now)
+    assert before == now
     assert not upgrade("journal", {})["run"]["scores_positive_class"]
 
 
