@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.data import DataInfo
-from sparkdl.data.info import get_statistics
+from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.nn.bags import BAG_PREFIX, name_bag_parameter
 from sparkdl.train.checkpoint.warm_start import SavedWeights
 
@@ -27,16 +27,20 @@ class Parent(NamedTuple):
     data: DataInfo
 
     def may_have_seen(self, info: DataInfo) -> bool:
-        """Return whether the parent has trained on all its rows, and the fit validates on a random share of its own."""
-        has_random_split = info.valid_rows > 0 and info.spec.random_valid_fraction > 0
-        return has_random_split and _has_used_all_rows(self.verdict)
+        """Return whether the parent has trained on all its rows, and the validation rows may be among them."""
+        if not (info.valid_rows and _has_used_all_rows(self.verdict)):
+            return False
+        time, _ = find_ordering_time(self.data) or (None, None)
+        if time is not None and time.column.name == info.spec.valid_time and info.spec.valid_cutoff is not None:
+            return info.spec.valid_cutoff < time.end
+        return info.spec.random_valid_fraction > 0
 
     def has_unseen_split(self, info: DataInfo) -> bool:
         """Return whether the validation rows of a fit are new to the parent's first network and to its inputs."""
         old, new = self.data.spec, info.spec
         is_same = (old.features, old.key, old.weight) == (new.features, new.key, new.weight)
         has_first = self.verdict["split"] == "valid" and not self.verdict.get("is_selected")
-        is_held_out = is_same and new.valid_fraction <= old.random_valid_fraction
+        is_held_out = is_same and 0 < new.random_valid_fraction <= old.random_valid_fraction
         return has_first and is_held_out and get_statistics(self.data) is None
 
 
@@ -64,4 +68,5 @@ def isolate_first_network(model: TrainedModel) -> TrainedModel:
 def declare_seen(model: TrainedModel) -> TrainedModel:
     """Return the model with its validation scores declared as training scores."""
     log.info("the scores count as training scores, because they derive from an earlier model. Pass new rows as valid")
-    return replace(model, verdict=model.verdict and replace(model.verdict, split="train"))
+    cleared: dict[str, Any] = {"is_by_time": False, "later_metrics": {}, "later_baseline": {}}
+    return replace(model, verdict=model.verdict and replace(model.verdict, split="train", **cleared))

@@ -197,6 +197,12 @@ def test_fine_tuning_gets_no_estimate(model, tmp_path):
     assert not tuned.verdict.later_metrics
 
 
+def test_fine_tuning_validates_only_on_a_period_that_is_new_to_the_parent():
+    parent = fit_one_step(ROWS[:1600], BY_TIME)
+    splits = [fit_one_step(rows, BY_TIME, "tabular", weights=parent).verdict.split for rows in (ROWS[:1600], ROWS)]
+    assert splits == ["train", "valid"]
+
+
 def test_the_latest_rows_validate_and_the_final_model_learns_from_them():
     is_latest = ROWS.date >= "2024-03-26"
     rows = ROWS.assign(shop=np.where(is_latest, "new", "old"), y=ROWS.x + 3.0 * is_latest)

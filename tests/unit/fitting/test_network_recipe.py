@@ -200,6 +200,15 @@ def test_only_clear_overfitting_is_undone(loss, accuracy, epoch):
     assert run.params[0] == epoch
 
 
+@pytest.mark.parametrize("split", [{"valid_fraction": 0.2}, {"valid_time": "number"}], ids=["random", "refitted"])
+def test_stale_batch_statistics_are_replaced_in_a_validated_fit(split):
+    rows = PEOPLE.append_column("number", pa.array(range(len(PEOPLE))))
+    net = [nn.BatchNorm(momentum=0.999), nn.Dense(2)]
+    spec = DataSpec(PEOPLE.column_names[:-1], "y", scale=1.0, **split)
+    model = sparkdl.fit(rows, net, spec, training={"epochs": 3}, optimizer=optim.Adam(0.1), workers=1)
+    assert min(model.verdict.metrics["accuracy"], model.evaluate(rows)["accuracy"]) > 0.9
+
+
 @pytest.mark.parametrize("recipe", [None, True, False])
 @pytest.mark.quick_sample
 def test_the_verdict_measures_the_returned_model_and_its_batch_statistics(recipe):
