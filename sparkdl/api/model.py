@@ -23,6 +23,7 @@ from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.open_columns import bind_columns, binds_columns
+from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
@@ -907,6 +908,8 @@ class TrainedModel:
     def _serializable_state(self) -> ModelState:
         data = self.data.to_json()
         encoders = encoders_to_tensors(self.data) | self.bound_task.to_tensors()
+        if isinstance(self.model.net, RuntimeGraph):
+            encoders |= self.model.net.to_tensors()
         metrics = self.bound_task.select_stored_metrics(self.metrics)
         state = ModelState(self.model, self.params, data, metrics, self.history, encoders=encoders)
         verdict = None if self.verdict is None else self.verdict._to_json()
@@ -1139,6 +1142,8 @@ def _restore_model(state: ModelState, path: str) -> TrainedModel:
         info = replace(info, spec=attach_task(info.spec, task.with_arrays(state.encoders)))
         metrics = task.restore_metrics(metrics, state.model.loss)
     model = state.model
+    if isinstance(model.net, RuntimeGraph):
+        model.net.with_arrays(state.encoders)
     with reraise_as(ModelFormatError, f"The model in {path} does not match its stored data description", ValueError):
         get_task(info, model.loss).check_output_shape(model.loss, model.out_shape, info)
         if info.shape != model.in_shape:

@@ -170,8 +170,13 @@ PARTS = LazyRegistry[type[Any]]({"input": Input}) | _register(
     "operators.guards:Guard",
     "operators.guards:Branch",
 )
-# Built-in tasks also store classes of their own, which configurations cannot name.
-_STORED_LAYERS = LAYERS | LazyRegistry[type[Any]]({"denoiser": "sparkdl.apps.anomalies.network:Denoiser"})
+# Built-in tasks and importers also store classes of their own, which configurations cannot name.
+_STORED_LAYERS = LAYERS | LazyRegistry[type[Any]](
+    {
+        "denoiser": "sparkdl.apps.anomalies.network:Denoiser",
+        "runtime_graph": "sparkdl.api.inference.runtime_graph:RuntimeGraph",
+    }
+)
 _STORED_LOSSES = LOSSES | LazyRegistry[type[Any]](
     {
         "denoising_loss": "sparkdl.apps.anomalies.network:DenoisingLoss",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import chain
@@ -20,7 +21,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.data.names import match_row
-from sparkdl.errors import DataError, MissingDependencyError, SparkdlError
+from sparkdl.errors import DataError, InvalidRowError, MissingDependencyError, SparkdlError
 from sparkdl.serve.protocol import Query, Row
 from sparkdl.serve.rows import add_rows_with_other_fields, require_fields, score_readable_rows, to_text, unify_types
 from sparkdl.tasks.classification import expand_binary_probabilities
@@ -202,7 +203,9 @@ class LoadedModel:
         model = self.model
         one_row = replace(model.data, train_counts=(1,))
         x, _ = self.task.draw_examples(np.random.default_rng(0), model.model, one_row)
-        model.model.predict_raw(model.params, x if x.dtype.hasobject else x.astype(model.params.dtype), prepare=True)
+        x = x if x.dtype.hasobject else x.astype(model.params.dtype)
+        with suppress(InvalidRowError):  # an ONNX file may take only real ids or categories
+            model.model.predict_raw(model.params, x, prepare=True)
         try:
             self.predict(Query([dict.fromkeys(self.columns)], {}))
         except MissingDependencyError:  # every request would fail

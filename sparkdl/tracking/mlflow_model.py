@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._base.credentials import redact_text
 from sparkdl.api.custom_code import list_model_classes
+from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.data.io.image_files import list_image_columns
 from sparkdl.errors import ConfigError, require_package
@@ -192,6 +193,8 @@ def _pin_requirements(model: TrainedModel) -> Iterator[str]:
         extras.add("jinja2")
     if model.data.spec.image != "none":
         extras.add("pillow")
+    if isinstance(model.model.net, RuntimeGraph):
+        extras.add("onnxruntime")
     extras.update(get_task(model.data, model.model.loss).list_scoring_packages())
     for name in (*SCORING_REQUIREMENTS, *sorted(extras)):
         try:

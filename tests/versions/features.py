@@ -160,6 +160,17 @@ def check_onnx() -> None:
 
 
 @check
+def check_onnxruntime() -> None:
+    from onnx import TensorProto, helper, save
+
+    node = helper.make_node("Scaler", ["x"], ["y"], domain="ai.onnx.ml", offset=[1.0], scale=[2.0])
+    x, y = (helper.make_tensor_value_info(name, TensorProto.FLOAT, ["n", 1]) for name in "xy")
+    opsets = [helper.make_opsetid("", 17), helper.make_opsetid("ai.onnx.ml", 1)]
+    save(helper.make_model(helper.make_graph([node], "g", [x], [y]), opset_imports=opsets, ir_version=8), "scaler.onnx")
+    assert sparkdl.from_pretrained("scaler.onnx").predict({"x": [2.0, 4.0]}).tolist() == [[2.0], [6.0]]
+
+
+@check
 def check_connect() -> None:
     from pyspark.sql import SparkSession
 

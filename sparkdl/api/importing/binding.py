@@ -18,6 +18,7 @@ from sparkdl.api.specs import expect_image_files
 from sparkdl.data import Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular.kinds.tensors import RawString
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import OperatorGraph
 from sparkdl.nn.imported import ImportRecord
@@ -62,7 +63,7 @@ def check_preprocessing(spec: DataSpec) -> None:
         raise ConfigError("A PyTorch module needs the size of its images. Set data.shape to (height, width, channels).")
     for name, kind in [*spec.columns.items(), ("data.numbers", spec.numbers or Number())]:
         is_plain_number = isinstance(kind, Number) and kind.scale not in ("bins", "asinh")
-        if not (is_plain_number or isinstance(kind, Tensor | PaddedTensor)):
+        if not (is_plain_number or isinstance(kind, Tensor | PaddedTensor | RawString)):
             raise ConfigError(
                 'A PyTorch module takes the column kinds "tensor", "padded_tensor" and "number" without bins or '
                 f"asinh; {name!r} has {kind}. Encode the column first, for example with StringIndexer."

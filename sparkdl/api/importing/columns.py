@@ -39,6 +39,7 @@ from sparkdl.nn.operators.program import Argument
 log = logging.getLogger(__name__)
 
 LIST_LENGTH = 8  # the length at which lists of varying length are exported if there are no example rows
+SOURCES = {"int64": "whole", "string": "text"}
 SHAPE_REMEDY = 'Pass a few rows as example=..., or one row\'s shape, as in spec={"shape": (224, 224, 3)} for images.'
 
 
@@ -113,7 +114,7 @@ def describe_data(spec: DataSpec, features: Sequence[Column], graph: OperatorGra
     if spec.columns:
         no_stats = ColumnStats(np.empty(0), np.empty(0), np.empty(0), None, 0)
         kinds: list[Any] = [spec.columns[name] for name in spec.features]
-        sources: list[Any] = ["whole" if kind.dtype == "int64" else "number" for kind in kinds]
+        sources: list[Any] = [SOURCES.get(getattr(kind, "dtype", "string"), "number") for kind in kinds]
         columns = map(TableColumn, spec.features, kinds, sources)
         encoder = TableEncoder(tuple(column.kind.fit(column, no_stats) for column in columns))
         return DataInfo(spec, encoder.shape, (), (), (), encoder)

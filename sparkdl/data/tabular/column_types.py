@@ -18,7 +18,7 @@ from sparkdl.data.tabular.kinds.numeric import Number, Sequence
 from sparkdl.data.tabular.kinds.pretrained import Image, Text
 from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.kinds.tagged_text import TaggedText
-from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
+from sparkdl.data.tabular.kinds.tensors import PaddedTensor, RawString, Tensor
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.errors import ConfigError, DataError, reraise_as
 
@@ -38,6 +38,7 @@ KINDS: dict[str, type[Kind]] = {
     "sparse_vector": SparseVector,
     "tensor": Tensor,
     "padded_tensor": PaddedTensor,
+    "raw_string": RawString,
 }
 
 
@@ -51,7 +52,7 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
     optional = "format", "markers", "unit", "period", "amounts", "numbers", "head", "joined", "lora_rank"
-    for key in (*optional, "needs_unit", "keeps_last", "_reads_whole_text", "_default_words"):
+    for key in (*optional, "allow_nan", "needs_unit", "keeps_last", "_reads_whole_text", "_default_words"):
         if key in values and not values[key]:
             del values[key]
     if isinstance(kind, SparseVector) and kind.scale == "log":

@@ -8,6 +8,7 @@ from typing import Any
 
 from sparkdl._base.omissions import apply_defaults
 from sparkdl.api.filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api.inference.runtime_graph import RuntimeGraph
 from sparkdl.api.model import TrainedModel, load, parse_data_info
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.sections import CheckpointConfig
@@ -33,6 +34,8 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if not isinstance(weights, TrainedModel):
         return {}
     model = weights.model
+    if isinstance(model.net, RuntimeGraph):
+        model.net.refuse()
     net: Any = weights.bound_task.network or model.net
     loss = None if weights.bound_task.network else unwrap_loss(model.loss)
     named = [kind.encoder for kind in select_pretrained(weights.data.spec.columns).values() if kind.head]

@@ -38,7 +38,7 @@ def test_every_kind_of_column_has_a_fit(tmp_path, monkeypatch):
     chosen = *fits.INPUTS.values(), fits.TASKS["tagging"], fits.TASKS["generation"]
     encodings = [fits.train(fit, fit.make_rows()).data.preprocess for fit in chosen]
     kinds = {type(kind) for encoding in encodings for kind in getattr(encoding, "column_kinds", {}).values()}
-    assert kinds == {kind for name, kind in KINDS.items() if name != "padded_tensor"}  # which needs PyTorch
+    assert kinds == {kind for name, kind in KINDS.items() if name not in ("padded_tensor", "raw_string")}  # for imports
 
 
 def test_only_declared_differences_are_accepted():

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Literal, cast
 
 import numpy as np
@@ -13,7 +14,7 @@ import pyarrow.compute as pc
 from sparkdl._base import limits
 from sparkdl._base.inputs import Input
 from sparkdl._base.typing import Array, Shape
-from sparkdl.data.io.arrow import is_binary_type, is_integral_type, is_list, is_ml_vector_type, is_number
+from sparkdl.data.io.arrow import is_binary_type, is_integral_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds import base
@@ -32,10 +33,12 @@ class Tensor(Kind):
     Args:
         shape: Shape of one row's value. Nested lists must have this shape, and flat arrays as many elements.
         dtype: Type of the values. Integers must be at most 2**53 in magnitude.
+        allow_nan: Pass missing floats on as NaN, for a network that handles them, such as a tree model.
     """
 
     shape: tuple[int, ...] = ()
     dtype: Literal["float32", "float64", "int64", "bool"] = "float32"
+    allow_nan: bool = field(default=False, kw_only=True)
 
     noun = "number"
 
@@ -70,7 +73,7 @@ class Tensor(Kind):
         return None if self.shape else "number"
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-        read = _read_vectors if is_ml_vector_type(values.type) else _read_arrays
+        read = _read_vectors if is_ml_vector_type(values.type) else partial(_read_arrays, allow_nan=self.allow_nan)
         x = read(column.name, _bytes_to_lists(values), self.shape, problems)
         for reason, is_wrong in self._find_wrong_values(x).items():
             if is_wrong.any():
@@ -83,7 +86,7 @@ class Tensor(Kind):
         if is_float and np.abs([x.min(initial=0), x.max(initial=0)]).max() <= np.finfo(self.dtype).max:
             return {}
         is_finite = np.isfinite(x)
-        wrong = {"NaN": np.isnan(x), "infinite": np.isinf(x)}
+        wrong = {"NaN": np.isnan(x) & (not (is_float and self.allow_nan)), "infinite": np.isinf(x)}
         x = np.where(is_finite, x, 0)
         if self.dtype == "bool":
             return wrong | {"not a boolean": (x != 0) & (x != 1)}
@@ -188,6 +191,46 @@ class PaddedTensorFeatureEncoder(Feature):
         return []
 
 
+@dataclass(frozen=True)
+class RawString(VariableLengthKind):
+    """A string that reaches an ONNX file unchanged. `from_pretrained` chooses this kind. A null is invalid."""
+
+    def infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
+        if not is_text(arrow_type):
+            raise base.build_type_error(name, arrow_type, "strings")
+        return "text"
+
+    def resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
+        return replace(super().resolve_column(name, arrow_type), source="text")  # so that a column of nulls is read
+
+    def choose_role(self, trained: base.ColumnSource | None) -> base.Role:
+        return "text"
+
+    def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
+        problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
+        cells = [(text or "").encode() for text in values.cast(pa.large_string()).to_pylist()]
+        return Payloads(cells, cells)
+
+    def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return RawStringFeatureEncoder(column)
+
+    def restore(self, column: TableColumn, state: base.State) -> Feature:
+        return RawStringFeatureEncoder(column)
+
+
+class RawStringFeatureEncoder(PaddedTensorFeatureEncoder):
+    """Puts each string into one cell."""
+
+    def encode(self, stored: Array) -> Array:
+        return np.array([cell.decode() for cell in stored], object)[:, None]
+
+    def describe(self) -> str:
+        return "strings, unchanged"
+
+    def choose_baseline(self) -> object:
+        return ""
+
+
 def unnest(arrow_type: pa.DataType) -> tuple[int, pa.DataType]:
     """Return how deeply a type's lists are nested, and the type of their elements."""
     depth = 0
@@ -197,10 +240,10 @@ def unnest(arrow_type: pa.DataType) -> tuple[int, pa.DataType]:
     return depth, arrow_type
 
 
-def _read_arrays(name: str, values: pa.Array, shape: Shape, problems: InvalidRowCollector) -> Array:
+def _read_arrays(name: str, values: pa.Array, shape: Shape, problems: InvalidRowCollector, allow_nan: bool) -> Array:
     """Convert scalars or nested lists to a matrix (N, size) of int64 or float64, with zeros in invalid rows."""
     depth, element = unnest(values.type)
-    dtype = np.int64 if is_integral_type(element) else np.float64
+    dtype = np.int64 if is_integral_type(element) and not allow_nan else np.float64
     rows, width = len(values), math.prod(shape)
     owners = np.arange(rows)  # the row of each list
     lengths = np.ones(rows, np.int64)
@@ -213,6 +256,8 @@ def _read_arrays(name: str, values: pa.Array, shape: Shape, problems: InvalidRow
             text = f"{lengths[wrong][0]} elements, expected {size}"
             problems.add(name, "wrong length", np.unique(owners[wrong]), text)
         values = values.flatten()
+    if allow_nan:
+        values = values.cast(pa.float64(), safe=False).fill_null(np.nan)
     if rows and not (values.null_count or problems.bad.any()):
         return to_numpy_vector(values, dtype).reshape(rows, width)
     owners = np.repeat(owners, lengths)

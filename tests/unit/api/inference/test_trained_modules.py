@@ -286,8 +286,27 @@ def test_outputs_that_only_look_like_probabilities_need_a_setting(caplog):
     declared = sparkdl.from_pretrained(module, "x", classes=[0, 1], from_logits=False)
     assert_close(declared.predict(VECTORS).ravel(), run(module, X))
     assert not list_warnings(caplog)
-    sparkdl.from_pretrained(module, "x", classes=[0, 1])
-    assert "from_logits=False" in list_warnings(caplog)
+    with pytest.raises(ConfigError, match="from_logits=False"):
+        sparkdl.from_pretrained(module, "x", classes=[0, 1])
+    second = Function(lambda z: z.softmax(1)[:, 1])
+    assert_close(sparkdl.from_pretrained(second, "x", classes=[0, 1]).predict(VECTORS).ravel(), run(second, X))
+    small = nn.Linear(4, 1)
+    small.load_state_dict({"weight": torch.zeros(1, 4), "bias": torch.tensor([0.5])})
+    assert_close(sparkdl.from_pretrained(small, "x", classes=[0, 1]).predict(X[:1]), [[1 / (1 + np.exp(-0.5))]])
+
+
+def test_integer_outputs_are_exact():
+    module = Function(lambda z: 900_000_001 + z.argmax(1))
+    np.testing.assert_array_equal(sparkdl.from_pretrained(module, "x").predict(X).ravel(), run(module, X))
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")  # from copying an exported module
+def test_the_error_for_an_exported_program_says_how_to_load_it(tmp_path):
+    module = nn.Linear(4, 2)
+    program = torch.export.export(module, (torch.tensor(X),), dynamic_shapes=({0: torch.export.Dim("n")},))
+    with pytest.raises(ConfigError, match=r"torch\.export\.load\(.*\)\.module\(\)"):
+        sparkdl.from_pretrained(tmp_path / "model.pt2")
+    assert_close(sparkdl.from_pretrained(program.module(), example=X).predict(X), run(module, X))
 
 
 def test_one_of_several_outputs_is_selected(tmp_path, caplog):
@@ -370,13 +389,8 @@ def test_an_onnx_file_of_another_writer_has_external_weights_and_a_dynamic_lengt
     rows = np.array([[0, 3, 1], [2, 2, 1]])
     (expected,) = onnxruntime.InferenceSession(path).run(["y"], {"ids": rows})
     assert_close(sparkdl.from_pretrained(path.as_uri(), example=rows, output="y").predict({"ids": rows}), expected)
-    for options, message in [
-        ({"output": "y"}, "example="),
-        ({"example": rows}, "(?s)Det.*predict_batch_udf"),
-        ({"example": {"ids": IDS}}, "one length"),
-    ]:
-        with pytest.raises(ConfigError, match=message):
-            sparkdl.from_pretrained(path, **options)
+    assert_close(sparkdl.from_pretrained(path, output="y").predict([[3], [0, 1]]), [X[3], X[:2].mean(axis=0)])
+    assert_close(sparkdl.from_pretrained(path, example=rows).predict({"ids": rows})[:, 1:], expected)
 
 
 @pytest.mark.parametrize("is_onnx", [False, True])

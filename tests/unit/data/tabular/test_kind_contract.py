@@ -90,7 +90,7 @@ def fit(name, rows=None, **options):
 def test_every_registered_kind_has_a_case():
     # Only PyTorch modules take the first; see test_torch_arguments.py. Only taggers take the second; see below.
     # Only language models take the last two; see test_language_models.py and test_chat_conventions.py.
-    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "tagged_text", "chat", "chat_part"}
+    assert CASES.keys() == KINDS.keys() - {"padded_tensor", "raw_string", "tagged_text", "chat", "chat_part"}
 
 
 @pytest.mark.long
