@@ -187,7 +187,7 @@ class LocalSource(Source):
             held_out = valid and valid.iterate_batches()
             batches = self.iterate_batches()
             shards = write_local_shards(batches, spec, placement, folder, valid=held_out, **self.fitted, **options)
-            if (files := self.get_reader_settings()) is not None and files.detected:
+            if (files := self.get_reader_settings()) is not None and (files.detected or files.options):
                 shards.info = replace(shards.info, csv=files.options, detected=files.detected)
             return shards
 

@@ -120,7 +120,7 @@ def test_a_rate_limit_is_waited_out(hub, waits, limited):
 
 
 @pytest.mark.parametrize("status", [500, 503])
-@pytest.mark.parametrize("part", ["/api/models", "model.safetensors"])
+@pytest.mark.parametrize("part", ["/api/models", "tokenizer.json"])
 def test_a_server_error_is_waited_out(hub, waits, status, part):
     answers = iter([(status, {})] * 2)
     hub.answer = lambda method, path: method == "GET" and part in path and next(answers, None)
