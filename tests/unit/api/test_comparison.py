@@ -174,8 +174,11 @@ def test_finished_model_reads_the_label_column_of_the_others(tmp_path):
 
 
 def test_spark_gives_the_local_result(spark, models):
-    local = sparkdl.compare(models, TEST)
-    result = sparkdl.compare(models, spark.createDataFrame(TEST.rename(columns=str.upper)).repartition(3))
+    rows = pd.concat([TEST, TEST[:4].assign(y=["new", "other"] * 2)])
+    local = sparkdl.compare(models, rows)
+    result = sparkdl.compare(models, spark.createDataFrame(rows.rename(columns=str.upper)).repartition(3))
+    assert models["strong"].evaluate(spark.createDataFrame(rows), metrics=["f1"])["f1"] == local.metrics["strong"]["f1"]
+    assert result.metrics["strong"]["f1"] == local.metrics["strong"]["f1"]
     assert result.per_class == local.per_class
     assert result.differences["strong"]["f1"] == pytest.approx(local.differences["strong"]["f1"])
 

@@ -160,6 +160,10 @@ def test_words_get_tags_and_text_gets_spans(tagger):
     assert blank == []
     assert tagger.evaluate(make_words())["entity_f1"] == 1
     assert tagger.verdict.beats_baseline
+    rows = pd.DataFrame({"words": [["my", "xyz", "the"]], "tags": [["O", TAGS["xyz"], "O"]]})
+    rows = pd.concat([rows, rows.assign(tags=[["B-NEW", TAGS["xyz"], "O"]])])  # two of three entities are found
+    assert tagger.evaluate(rows)["entity_f1"] == pytest.approx(0.8)
+    assert sparkdl.compare([tagger, tagger], rows).metrics["model 1"]["entity_f1"] == pytest.approx(0.8)
 
 
 def test_every_word_gets_a_tag_beyond_the_length_of_the_model_and_without_tokens(tagger):
