@@ -188,7 +188,7 @@ class LocalSource(Source):
             batches = self.iterate_batches()
             shards = write_local_shards(batches, spec, placement, folder, valid=held_out, **self.fitted, **options)
             if (files := self.get_reader_settings()) is not None and (files.detected or files.options):
-                shards.info = replace(shards.info, csv=files.options, detected=files.detected)
+                shards.info = replace(shards.info, csv=files.options, detected=files.detected or shards.info.detected)
             return shards
 
         disk = list_local_dirs()[0] if is_cluster_driver() else None  # a node's /tmp is small
